@@ -200,6 +200,10 @@ impl Binder<'_> {
     }
 
     pub(super) fn factor(&mut self, factor: &TableFactor) -> Result<(Plan, Scope), SqlError> {
+        if let Some(call) = self.user_function(factor)? {
+            let one = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
+            return self.table_function((one, &Scope::default()), call, JoinKind::Inner, None);
+        }
         match factor {
             TableFactor::Table { version: Some(_), .. } => Err(SqlError::validation(
                 "Temporal table can only be used in temporal join and only supports 'FOR SYSTEM_TIME AS OF' left table's \
@@ -217,12 +221,6 @@ impl Binder<'_> {
             TableFactor::Table { name, alias, args: Some(args), .. } => {
                 let plan = self.window_tvf(name, &args.args, factor.span())?;
                 aliased(plan, alias.as_ref(), Vec::new())
-            }
-            TableFactor::Function { .. } | TableFactor::TableFunction { .. }
-                if let Some(call) = self.user_function(factor)? =>
-            {
-                let one = Plan { node: Node::Values { rows: vec![vec![]] }, schema: Vec::new() };
-                self.table_function((one, &Scope::default()), call, JoinKind::Inner, None)
             }
             TableFactor::Function { lateral: false, name, args, alias, .. } => {
                 let plan = self.window_tvf(name, args, factor.span())?;
