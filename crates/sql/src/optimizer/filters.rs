@@ -1,6 +1,7 @@
 //! Filters go as far down as they mean the same there.
 //!
 //! Invariant: no filter goes below what looks at other rows (a session window, a rank) unless it removes whole groups.
+//! Projections, joins and ranks take conditions in; all other nodes only [tell](crate::plan::columns) which may pass.
 
 use arrow::array::AsArray;
 use arrow::datatypes::{Int32Type, Int64Type};
@@ -8,10 +9,9 @@ use streamkeeper_connectors::schema::TypeKind;
 
 use super::{MAX_DEPTH, calc_over, deepest};
 use crate::expr::{ScalarExpr, and_all, conjuncts};
-use crate::operators::spec::{
-    AggregateFunction, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty,
-};
+use crate::operators::spec::{AggregateFunction, Bound, Frame, JoinKind, SortKey, WindowProperty};
 use crate::plan::changelog::is_changelog;
+use crate::plan::columns::Reach;
 use crate::plan::{Node, Plan, all_columns, column, number_call};
 
 /// The rows of `plan` for which all of `conditions` are true.
@@ -31,41 +31,9 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let input = push_down(*input, below);
             filtered(calc_over(input, None, projection, schema), stay)
         }
-        Node::WindowTvf { input, time, window, keys } => {
-            let width = input.schema.len();
-            let session = matches!(window.kind, WindowKind::Session { .. });
-            let (down, stay) = split(conditions, |c| if session { keys.contains(&c) } else { c < width });
-            let input = Box::new(push_down(*input, down));
-            filtered(Plan { node: Node::WindowTvf { input, time, window, keys }, schema }, stay)
-        }
-        Node::Aggregate { input, keys, calls, ttl } => {
-            let (down, stay) = split(conditions, |c| c < keys.len());
-            // Without keys there is one row, which exists whether rows come or not.
-            let down = down.iter().map(|c| c.remap_columns(&|i| keys[i])).collect();
-            let input = Box::new(push_down(*input, down));
-            filtered(Plan { node: Node::Aggregate { input, keys, calls, ttl }, schema }, stay)
-        }
-        Node::WindowAggregate { input, keys, calls, source, window, properties } => {
-            let (down, stay) = split(conditions, |c| c < keys.len());
-            let down = down.iter().map(|c| c.remap_columns(&|i| keys[i])).collect();
-            let input = Box::new(push_down(*input, down));
-            let node = Node::WindowAggregate { input, keys, calls, source, window, properties };
-            filtered(Plan { node, schema }, stay)
-        }
         Node::RowNumber { input, function, partition, order } => {
             let plan = Plan { node: Node::RowNumber { input, function, partition, order }, schema };
             rank(plan, conditions)
-        }
-        Node::Match { input, partition, order, pattern } => {
-            let (down, stay) = split(conditions, |c| c < partition.len());
-            let down = down.iter().map(|c| c.remap_columns(&|i| partition[i])).collect();
-            let input = Box::new(push_down(*input, down));
-            filtered(Plan { node: Node::Match { input, partition, order, pattern }, schema }, stay)
-        }
-        Node::Over { input, partition, order, frame, calls } => {
-            let (down, stay) = split(conditions, |c| partition.contains(&c));
-            let input = Box::new(push_down(*input, down));
-            filtered(Plan { node: Node::Over { input, partition, order, frame, calls }, schema }, stay)
         }
         Node::Join { left, right, kind, condition, ttl } => {
             let width = left.schema.len();
@@ -94,34 +62,27 @@ pub(super) fn push_down(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
             let table = Box::new(push_down(*table, right_down));
             filtered(Plan { node: Node::LookupJoin { input, table, kind, condition: on }, schema }, stay)
         }
-        Node::Deduplicate { input, keys, time, first } => {
-            let (down, stay) = split(conditions, |c| keys.contains(&c));
-            let input = Box::new(push_down(*input, down));
-            filtered(Plan { node: Node::Deduplicate { input, keys, time, first }, schema }, stay)
+        // What may go below a rank has gone there when it became one.
+        node @ (Node::Rank { .. } | Node::WindowRank { .. }) => {
+            filtered(Plan { node, schema }.map_inputs(&mut |input| push_down(input, Vec::new())), conditions)
         }
-        Node::Unnest { input, collection, outer, with_ordinality } => {
-            let width = input.schema.len();
-            let (down, stay) = split(conditions, |c| c < width);
-            let input = Box::new(push_down(*input, down));
-            filtered(Plan { node: Node::Unnest { input, collection, outer, with_ordinality }, schema }, stay)
-        }
-        Node::Sort { input, order, offset: 0, fetch: None } => {
-            let input = Box::new(push_down(*input, conditions));
-            Plan { node: Node::Sort { input, order, offset: 0, fetch: None }, schema }
-        }
-        Node::Union { inputs } => {
-            let inputs = inputs.into_iter().map(|input| push_down(input, conditions.clone())).collect();
-            Plan { node: Node::Union { inputs }, schema }
-        }
-        node @ (Node::Scan { .. } | Node::Values { .. }) => filtered(Plan { node, schema }, conditions),
-        node @ (Node::Rank { .. }
-        | Node::WindowRank { .. }
-        | Node::Sort { .. }
-        | Node::ChangeCodes { .. }) => {
-            let plan = Plan { node, schema }.map_inputs(&mut |input| push_down(input, Vec::new()));
-            filtered(plan, conditions)
-        }
+        node => through(Plan { node, schema }, conditions),
     }
+}
+
+/// Conditions go below a node if they read only columns that it passes on, and remove all rows that meet in it or none.
+fn through(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {
+    let origins = plan.origins();
+    let origin = |column: usize| origins[column].first().copied();
+    let (down, stay) = match plan.node.reach() {
+        Reach::Itself => (conditions, Vec::new()),
+        Reach::Row => split(conditions, |c| origin(c).is_some()),
+        // Without keys an aggregation has one row, which exists whether rows come or not: nothing goes below it.
+        Reach::Group(keys) => split(conditions, |c| origin(c).is_some_and(|origin| keys.contains(&origin))),
+        Reach::Any => (Vec::new(), conditions),
+    };
+    let below = || down.iter().map(|c| c.remap_columns(&|at| origin(at).unwrap_or(at))).collect();
+    filtered(plan.map_inputs(&mut |input| push_down(input, below())), stay)
 }
 
 fn filtered(plan: Plan, conditions: Vec<ScalarExpr>) -> Plan {

@@ -45,6 +45,14 @@ pub(crate) fn calc_over(
     Plan { node: Node::Calc { input: Box::new(input), filter, projection }, schema }
 }
 
+/// The same plan; if it is a projection, as [`calc_over`] has it.
+fn merged(plan: Plan) -> Plan {
+    match plan.node {
+        Node::Calc { input, filter, projection } => calc_over(*input, filter, projection, plan.schema),
+        node => Plan { node, schema: plan.schema },
+    }
+}
+
 /// Expressions are evaluated on the stacks of tasks, so projections that are deeper together than this stay apart.
 const MAX_DEPTH: usize = 1_000;
 

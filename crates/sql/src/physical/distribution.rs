@@ -4,8 +4,8 @@
 //! both ask here.
 
 use super::join::{Strategy, classify, equalities};
-use crate::operators::spec::WindowKind;
 use crate::plan::changelog::is_changelog;
+use crate::plan::columns::Reach;
 use crate::plan::{Node, Plan, WindowSource};
 
 /// The columns by whose hash each input of `plan` is distributed; none of them: all rows go to one subtask. `None`: the
@@ -17,10 +17,6 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
         _ => keys.to_vec(),
     };
     match &plan.node {
-        Node::WindowTvf { window, keys, .. } => {
-            matches!(window.kind, WindowKind::Session { .. }).then(|| vec![keys.clone()])
-        }
-        Node::Aggregate { keys, .. } => Some(vec![keys.clone()]),
         Node::WindowAggregate { keys, source, .. } => {
             let window = match source {
                 WindowSource::Attached { start, end } => Some((*start, *end)),
@@ -28,10 +24,6 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
             };
             Some(vec![or_window(keys, window)])
         }
-        Node::Rank { partition: keys, .. }
-        | Node::Over { partition: keys, .. }
-        | Node::Match { partition: keys, .. }
-        | Node::Deduplicate { keys, .. } => Some(vec![keys.clone()]),
         Node::WindowRank { partition, start, end, .. } => {
             Some(vec![or_window(partition, Some((*start, *end)))])
         }
@@ -53,13 +45,11 @@ pub(crate) fn distribution(plan: &Plan) -> Option<Vec<Vec<usize>>> {
             None
         }
         Node::Sort { .. } => Some(vec![Vec::new()]),
-        Node::Scan { .. }
-        | Node::LookupJoin { .. }
-        | Node::Values { .. }
-        | Node::Calc { .. }
-        | Node::RowNumber { .. }
-        | Node::Unnest { .. }
-        | Node::ChangeCodes { .. }
-        | Node::Union { .. } => None,
+        Node::RowNumber { .. } => None,
+        node => match node.reach() {
+            Reach::Itself | Reach::Row => None,
+            Reach::Group(keys) => Some(vec![keys.to_vec()]),
+            Reach::Any => Some(vec![Vec::new(); plan.inputs().len()]),
+        },
     }
 }

@@ -13,6 +13,7 @@ use super::join::{Strategy, classify};
 use crate::expr::watermark::reads_watermark;
 use crate::operators::spec::WindowKind;
 use crate::plan::changelog::is_changelog;
+use crate::plan::columns::Reach;
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Node, Plan};
 
@@ -196,24 +197,23 @@ fn visit(plan: &Plan, behind: EventTimeUse, uses: &mut BTreeMap<String, EventTim
         Node::Over { input, order, .. } if order.iter().any(|key| input.schema[key.column].rowtime) => {
             any_late
         }
-        Node::Deduplicate { first: true, .. } | Node::Match { .. } => any_late,
+        Node::Deduplicate { first: true, .. } => any_late,
         Node::Sort { input, order, fetch: None, .. } if !order.is_empty() => {
             // All that is told behind it is that the rows have ended.
             visit(input, EventTimeUse::None, uses);
             return;
         }
         Node::Sort { .. }
-        | Node::WindowTvf { .. }
-        | Node::Values { .. }
         | Node::Aggregate { .. }
         | Node::RowNumber { .. }
         | Node::Over { .. }
         | Node::Rank { .. }
-        | Node::LookupJoin { .. }
-        | Node::Deduplicate { .. }
-        | Node::Unnest { .. }
-        | Node::ChangeCodes { .. }
-        | Node::Union { .. } => EventTimeUse::None,
+        | Node::Deduplicate { .. } => EventTimeUse::None,
+        // No row is late for what takes each by itself.
+        node => match node.reach() {
+            Reach::Itself | Reach::Row => EventTimeUse::None,
+            Reach::Group(_) | Reach::Any => any_late,
+        },
     };
     for input in plan.inputs() {
         visit(input, behind.and(own), uses);

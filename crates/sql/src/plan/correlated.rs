@@ -5,6 +5,7 @@
 
 use streamkeeper_connectors::schema::TypeKind;
 
+use super::columns::Read;
 use super::{Node, Plan, column};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, and_all, call, conjuncts, literal_bigint, literal_null};
@@ -27,17 +28,9 @@ fn refused(what: &str) -> SqlError {
 }
 
 /// Whether any part of the plan reads a column from outside.
-fn reads_outer(plan: &Plan) -> bool {
-    let exprs: Vec<&ScalarExpr> = match &plan.node {
-        Node::Calc { filter, projection, .. } => projection.iter().chain(filter).collect(),
-        Node::Join { condition, .. }
-        | Node::TemporalJoin { condition, .. }
-        | Node::LookupJoin { condition, .. } => condition.iter().collect(),
-        Node::Unnest { collection, .. } => vec![collection],
-        Node::Values { rows } => rows.iter().flatten().collect(),
-        _ => Vec::new(),
-    };
-    exprs.into_iter().any(ScalarExpr::reads_outer) || plan.inputs().into_iter().any(reads_outer)
+fn reads_outer(plan: &mut Plan) -> bool {
+    plan.node.reads().into_iter().any(|read| matches!(read, Read::Expression(expr) if expr.reads_outer()))
+        || plan.node.operands_mut().into_iter().any(reads_outer)
 }
 
 /// Takes a subquery apart.
@@ -175,8 +168,8 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
             Ok(Free { plan: select(plan, &order), on, empty: None })
         }
         node => {
-            let plan = Plan { node, schema };
-            if reads_outer(&plan) {
+            let mut plan = Plan { node, schema };
+            if reads_outer(&mut plan) {
                 return Err(refused(&format!("below {}", crate::explain::describe(&plan))));
             }
             Ok(Free { plan, on: Vec::new(), empty: None })

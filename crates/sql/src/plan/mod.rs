@@ -2,9 +2,12 @@
 //!
 //! Invariant: a column that is a copy of an input column keeps its time attribute and its window role; whatever is
 //! computed from it loses both. So windows and event time are recognised through any number of renaming projections.
+//!
+//! A kind of node is a variant of [`Node`], which tells its inputs here and its columns in [`columns`].
 
 pub(crate) mod batch;
 pub(crate) mod changelog;
+pub(crate) mod columns;
 pub(crate) mod correlated;
 pub(crate) mod pattern;
 pub(crate) mod table;
@@ -307,7 +310,30 @@ impl Plan {
 
     /// The inputs, in order.
     pub(crate) fn inputs(&self) -> Vec<&Plan> {
-        match &self.node {
+        let mut inputs = self.node.operands();
+        inputs.truncate(self.node.most_inputs());
+        inputs
+    }
+
+    /// The same node over other inputs.
+    #[must_use]
+    pub(crate) fn map_inputs(mut self, change: &mut dyn FnMut(Plan) -> Plan) -> Self {
+        let inputs = self.node.most_inputs();
+        self.node.operands_mut().into_iter().take(inputs).for_each(|input| input.replace(&mut *change));
+        self
+    }
+
+    /// Puts what `change` makes of it in its place.
+    pub(crate) fn replace(&mut self, change: impl FnOnce(Plan) -> Plan) {
+        let nothing = Self { node: Node::Values { rows: Vec::new() }, schema: Vec::new() };
+        *self = change(std::mem::replace(self, nothing));
+    }
+}
+
+/// The operands of a node, borrowed as the node is.
+macro_rules! operands {
+    ($node:expr) => {
+        match $node {
             Node::Scan { .. } | Node::Values { .. } => vec![],
             Node::Calc { input, .. }
             | Node::WindowTvf { input, .. }
@@ -318,84 +344,31 @@ impl Plan {
             | Node::Match { input, .. }
             | Node::Rank { input, .. }
             | Node::WindowRank { input, .. }
-            | Node::LookupJoin { input, .. }
             | Node::Deduplicate { input, .. }
             | Node::Unnest { input, .. }
             | Node::ChangeCodes { input, .. }
             | Node::Sort { input, .. } => vec![input],
-            Node::Join { left, right, .. } | Node::TemporalJoin { left, right, .. } => vec![left, right],
-            Node::Union { inputs } => inputs.iter().collect(),
+            Node::Join { left, right, .. }
+            | Node::TemporalJoin { left, right, .. }
+            | Node::LookupJoin { input: left, table: right, .. } => vec![left, right],
+            Node::Union { inputs } => Vec::from_iter(inputs),
         }
+    };
+}
+
+impl Node {
+    /// The relations whose columns it can read: its inputs, and the table of a lookup join.
+    pub(crate) fn operands(&self) -> Vec<&Plan> {
+        operands!(self)
     }
 
-    /// The same node over other inputs.
-    #[must_use]
-    pub(crate) fn map_inputs(self, change: &mut dyn FnMut(Plan) -> Plan) -> Self {
-        let mut boxed = |input: Box<Plan>| Box::new(change(*input));
-        let node = match self.node {
-            node @ (Node::Scan { .. } | Node::Values { .. }) => node,
-            Node::Calc { input, filter, projection } => {
-                Node::Calc { input: boxed(input), filter, projection }
-            }
-            Node::WindowTvf { input, time, window, keys } => {
-                Node::WindowTvf { input: boxed(input), time, window, keys }
-            }
-            Node::Aggregate { input, keys, calls, ttl } => {
-                Node::Aggregate { input: boxed(input), keys, calls, ttl }
-            }
-            Node::WindowAggregate { input, keys, calls, source, window, properties } => {
-                Node::WindowAggregate { input: boxed(input), keys, calls, source, window, properties }
-            }
-            Node::RowNumber { input, function, partition, order } => {
-                Node::RowNumber { input: boxed(input), function, partition, order }
-            }
-            Node::Match { input, partition, order, pattern } => {
-                Node::Match { input: boxed(input), partition, order, pattern }
-            }
-            Node::Over { input, partition, order, frame, calls } => {
-                Node::Over { input: boxed(input), partition, order, frame, calls }
-            }
-            Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank } => {
-                let input = boxed(input);
-                Node::Rank { input, partition, order, newest_first, rank_start, rank_end, output_rank }
-            }
-            Node::WindowRank { input, partition, start, end, order, rank_start, rank_end, output_rank } => {
-                Node::WindowRank {
-                    input: boxed(input),
-                    partition,
-                    start,
-                    end,
-                    order,
-                    rank_start,
-                    rank_end,
-                    output_rank,
-                }
-            }
-            Node::Join { left, right, kind, condition, ttl } => {
-                Node::Join { left: boxed(left), right: boxed(right), kind, condition, ttl }
-            }
-            Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key } => {
-                let (left, right) = (boxed(left), boxed(right));
-                Node::TemporalJoin { left, right, kind, condition, left_time, right_time, key }
-            }
-            Node::LookupJoin { input, table, kind, condition } => {
-                Node::LookupJoin { input: boxed(input), table, kind, condition }
-            }
-            Node::Deduplicate { input, keys, time, first } => {
-                Node::Deduplicate { input: boxed(input), keys, time, first }
-            }
-            Node::Unnest { input, collection, outer, with_ordinality } => {
-                Node::Unnest { input: boxed(input), collection, outer, with_ordinality }
-            }
-            Node::ChangeCodes { input, read, codes } => {
-                Node::ChangeCodes { input: boxed(input), read, codes }
-            }
-            Node::Union { inputs } => Node::Union { inputs: inputs.into_iter().map(change).collect() },
-            Node::Sort { input, order, offset, fetch } => {
-                Node::Sort { input: boxed(input), order, offset, fetch }
-            }
-        };
-        Self { node, schema: self.schema }
+    pub(crate) fn operands_mut(&mut self) -> Vec<&mut Plan> {
+        operands!(self)
+    }
+
+    /// How many of the operands are streams.
+    fn most_inputs(&self) -> usize {
+        if matches!(self, Self::LookupJoin { .. }) { 1 } else { usize::MAX }
     }
 }
 

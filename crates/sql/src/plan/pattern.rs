@@ -29,18 +29,8 @@ pub(crate) struct Expression {
 }
 
 impl Pattern {
-    /// The same over an input in which column `i` stands at `at(i)`.
-    pub(crate) fn remap(mut self, at: &dyn Fn(usize) -> usize) -> Self {
-        self.columns_mut().into_iter().for_each(|column| *column = at(*column));
-        self
-    }
-
     /// All columns that are read.
-    pub(crate) fn columns(&self) -> Vec<usize> {
-        self.clone().columns_mut().into_iter().map(|column| *column).collect()
-    }
-
-    fn columns_mut(&mut self) -> Vec<&mut usize> {
+    pub(super) fn columns_mut(&mut self) -> Vec<&mut usize> {
         let mut columns = Vec::new();
         let mut reads: Vec<&mut Reference> = Vec::new();
         for condition in self.conditions.iter_mut().flatten() {
