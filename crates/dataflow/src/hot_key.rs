@@ -12,7 +12,7 @@ use crate::error::OperatorResult;
 use crate::key_group::KeySelector;
 use crate::metrics::TaskMetrics;
 
-/// Of so many rows of a channel one is looked at, and not more often than after this pause: it costs next to nothing.
+/// Of so many rows of a channel one is looked at, and only one for each such pause that has passed: it costs next to nothing.
 const EVERY_ROWS: usize = 16;
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -110,16 +110,23 @@ impl<B: Batch> Sampled<B> {
             return;
         }
         let now = Instant::now();
-        if self.last.is_some_and(|last| now.saturating_duration_since(last) < PAUSE) {
+        let waited = self.last.map_or(Duration::MAX, |last| now.saturating_duration_since(last));
+        if waited < PAUSE {
             return;
         }
-        // Any row will do, if it is not always the first.
-        let row = self.passed % batch.num_rows().max(1);
-        (self.passed, self.last) = (0, Some(now));
-        if let Some(key) = self.keys.show(batch, row) {
+        for key in rows(batch.num_rows(), self.passed, waited).filter_map(|row| self.keys.show(batch, row)) {
             self.metrics.keys.sample(key);
         }
+        (self.passed, self.last) = (0, Some(now));
     }
+}
+
+/// Which rows of a batch are looked at. A subtask that is slow gets few batches, and it is the one whose key people ask for: so one batch may tell it.
+fn rows(of_batch: usize, passed: usize, waited: Duration) -> impl Iterator<Item = usize> {
+    let pauses = (waited.as_millis() / PAUSE.as_millis()).min(LEAST.into()) as usize;
+    let count = pauses.min(passed / EVERY_ROWS).min(of_batch);
+    // Each is of another part of the batch, and not always its first: keys may come in turns.
+    (0..count).map(move |part| part * of_batch / count + (passed + part * 7) % (of_batch / count))
 }
 
 impl<B: Batch> Receiver<B> for Sampled<B> {
@@ -135,6 +142,19 @@ impl<B: Batch> Receiver<B> for Sampled<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_batch_of_a_slow_subtask_is_enough_and_fast_ones_are_not_held_up() {
+        let looked =
+            |of_batch, waited| rows(of_batch, of_batch, Duration::from_millis(waited)).collect::<Vec<_>>();
+        let slow = looked(1_000, 5_000);
+        assert_eq!(slow.len(), LEAST as usize);
+        assert!(
+            slow.is_sorted_by(|a, b| a < b) && slow[0] < 32 && (968..1_000).contains(&slow[31]),
+            "{slow:?}"
+        );
+        assert_eq!((looked(8_192, 10).len(), looked(40, 5_000).len(), looked(0, 5_000).len()), (1, 2, 0));
+    }
 
     #[test]
     fn a_frequent_key_is_found_among_many_and_forgotten_when_it_cools_down() {

@@ -85,8 +85,8 @@ fn longest(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<Strin
         .vertices
         .iter()
         .enumerate()
-        .flat_map(|(v, vertex)| (0..vertex.subtasks.len()).map(move |s| ((v, s), &vertex.shape.name)));
-    let parts = tasks.flat_map(|(task, name)| {
+        .flat_map(|(v, vertex)| (0..vertex.subtasks.len()).map(move |s| (v, s)));
+    let parts = tasks.flat_map(|task| {
         let times = checkpoint.times(task, end);
         let parts = [
             (times.waited, "the barrier has taken", "to come to"),
@@ -94,13 +94,13 @@ fn longest(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<Strin
             (times.captured, "", "went to the state of"),
             (times.written, "", "went to writing the state of"),
         ];
-        parts.map(|(ms, begin, what)| (ms, begin, what, task.1, name))
+        parts.map(|(ms, begin, what)| (ms, begin, what, task))
     });
     // Of those that wait for the same barrier the first in the graph has not passed it on.
     let most = parts.reduce(|most, part| if part.0 > most.0 { part } else { most })?;
-    let (ms, begin, what, subtask, name) = most;
+    let (ms, begin, what, (vertex, subtask)) = most;
     let begin = if begin.is_empty() { String::new() } else { format!("{begin} ") };
-    Some(format!("{begin}{} s {what} {name} [{subtask}]", ms / 1_000))
+    Some(format!("{begin}{} s {what} {} [{subtask}]", ms / 1_000, job.title(vertex)))
 }
 
 #[cfg(test)]

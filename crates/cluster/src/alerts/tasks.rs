@@ -8,6 +8,9 @@ use crate::jobmanager::view::{JobView, OperatorShape, SubtaskView, VertexView};
 /// Rows at which the busiest subtask may have most of them, in a second.
 const FEW_ROWS: f64 = 1.0;
 
+/// No batch takes longer, however many of the rows its subtask gets, in milliseconds.
+const LONGEST_BATCH_MS: u64 = 300_000;
+
 /// Whatever the tasks can be seen to suffer from.
 pub(super) fn look(job: &JobView, settings: &Settings, is_catching_up: bool) -> Seen {
     let waits = || back_pressure(job, settings).filter(|_| !is_catching_up);
@@ -34,59 +37,82 @@ fn waiting(subtask: &SubtaskView) -> f64 {
     }
 }
 
-/// A task that does the same thing for too long. What it computes may take long where all input has an end: sorting it, say.
+/// A task that does the same thing for too long. What it computes may take long where all input has an end: sorting it, say. And a subtask that gets
+/// most of the rows has large batches: for a while its key is the cause.
 fn hangs(job: &JobView, settings: &Settings) -> Option<String> {
     let least = settings.threshold(&TASK_HANGS).max(1.0) * 1e3;
     let is_unbounded = job.vertices.iter().any(|vertex| vertex.shape.is_unbounded);
-    let calls = job.vertices.iter().flat_map(|vertex| {
+    let calls = job.vertices.iter().enumerate().flat_map(|(at, vertex)| {
         let subtasks = vertex.subtasks.iter().enumerate();
-        subtasks.filter_map(move |(index, subtask)| Some((vertex, index, subtask.call.as_ref()?)))
+        subtasks.filter_map(move |(index, subtask)| Some((at, index, subtask.call.as_ref()?)))
     });
-    let hangs: Vec<_> =
-        calls.filter(|(.., call)| call.ms as f64 >= least && (call.is_outside || is_unbounded)).collect();
-    let (vertex, index, call) = hangs.iter().max_by_key(|(.., call)| (call.is_outside, call.ms))?;
+    let has_hot_key = |at: usize, index: usize| {
+        let vertex = &job.vertices[at];
+        settings.is_enabled(&SKEW)
+            && vertex.subtasks[index].hot_key.is_some()
+            && skewed(vertex, settings).is_some_and(|skewed| skewed.index == index)
+    };
+    let hangs: Vec<_> = calls
+        .filter(|(.., call)| call.ms as f64 >= least && (call.is_outside || is_unbounded))
+        .filter(|(at, index, call)| {
+            call.is_outside || call.ms >= LONGEST_BATCH_MS || !has_hot_key(*at, *index)
+        })
+        .collect();
+    let (at, index, call) = hangs.iter().max_by_key(|(.., call)| (call.is_outside, call.ms))?;
     let others = match hangs.len() {
         1 => String::new(),
         2 => "; another subtask hangs as well".to_owned(),
         count => format!("; {} other subtasks hang as well", count - 1),
     };
-    Some(format!("{}: {} [{index}] has been {}{others}", called(job), vertex.shape.name, call.sentence()))
+    Some(format!("{}: {} [{index}] has been {}{others}", called(job), job.title(*at), call.sentence()))
 }
 
-/// A subtask that is busy while the others of its task have little to do, since most of the rows are its.
+/// A subtask that is busy while the others of its task have little to do, since most of the rows are its. Shares are in percent.
+struct Skewed {
+    index: usize,
+    load: f64,
+    load_of_others: f64,
+    rows: f64,
+}
+
+fn skewed(vertex: &VertexView, settings: &Settings) -> Option<Skewed> {
+    let subtasks = vertex.subtasks.iter().enumerate();
+    let (index, busiest) = subtasks.max_by(|(_, one), (_, other)| busy(one).total_cmp(&busy(other)))?;
+    let others = (vertex.subtasks.len() - 1) as f64;
+    let rest = |of: &dyn Fn(&SubtaskView) -> f64| {
+        (vertex.subtasks.iter().map(of).sum::<f64>() - of(busiest)).max(0.0) / others
+    };
+    let of_late = |subtask: &SubtaskView| subtask.rate("numRecordsInPerSecond").unwrap_or_default();
+    // Rows count when their batch is begun. Where that takes longer than the seconds of a rate, as on a busy machine, all rows so far tell more.
+    let is_at_one_batch =
+        of_late(busiest) < FEW_ROWS && busiest.call.as_ref().is_none_or(|call| !call.is_outside);
+    let rows = |subtask: &SubtaskView| match is_at_one_batch {
+        true => subtask.metric("numRecordsIn").unwrap_or_default() as f64,
+        false => of_late(subtask),
+    };
+    let (load, load_of_others) = (busy(busiest), rest(&busy));
+    let is_skewed = others > 0.0
+        && load >= settings.threshold(&SKEW).max(1.0)
+        && load_of_others <= load / 2.0
+        && (of_late(busiest) >= FEW_ROWS || is_at_one_batch && busiest.hot_key.is_some())
+        && rows(busiest) >= 2.0 * rest(&rows);
+    let rows = 100.0 * rows(busiest) / (rows(busiest) + others * rest(&rows)).max(FEW_ROWS);
+    is_skewed.then_some(Skewed { index, load, load_of_others, rows })
+}
+
 fn skew(job: &JobView, settings: &Settings) -> Option<String> {
-    let most = settings.threshold(&SKEW).max(1.0);
-    let of_vertex = |vertex: &VertexView| {
-        let rows = |subtask: &SubtaskView| subtask.rate("numRecordsInPerSecond").unwrap_or_default();
-        let (index, busiest) = vertex
-            .subtasks
-            .iter()
-            .enumerate()
-            .max_by(|(_, one), (_, other)| busy(one).total_cmp(&busy(other)))?;
-        let others = (vertex.subtasks.len() - 1) as f64;
-        let rest = |of: &dyn Fn(&SubtaskView) -> f64| {
-            (vertex.subtasks.iter().map(of).sum::<f64>() - of(busiest)).max(0.0) / others
-        };
-        let (load, load_of_others) = (busy(busiest), rest(&busy));
-        let is_skewed = others > 0.0
-            && load >= most
-            && load_of_others <= load / 2.0
-            && rows(busiest) >= FEW_ROWS
-            && rows(busiest) >= 2.0 * rest(&rows);
-        if !is_skewed {
-            return None;
-        }
-        let part = 100.0 * rows(busiest) / (rows(busiest) + others * rest(&rows));
-        let key = busiest.hot_key.as_ref();
+    let of_vertex = |(at, vertex): (usize, &VertexView)| {
+        let Skewed { index, load, load_of_others, rows } = skewed(vertex, settings)?;
+        let key = vertex.subtasks[index].hot_key.as_ref();
         let key =
             key.map(|key| format!(": key {} is in {} % of these", key.key, key.percent)).unwrap_or_default();
         Some(format!(
-            "{}: {} [{index}] is busy {load:.0} % of its time, and the others {load_of_others:.0} %, since {part:.0} % of the rows are its{key}",
+            "{}: {} [{index}] is busy {load:.0} % of its time, and the others {load_of_others:.0} %, since {rows:.0} % of the rows are its{key}",
             called(job),
-            vertex.shape.name
+            job.title(at)
         ))
     };
-    job.vertices.iter().find_map(of_vertex)
+    job.vertices.iter().enumerate().find_map(of_vertex)
 }
 
 /// A source's own task is full from so much of its time on, in percent: it never waits for input.
@@ -146,11 +172,10 @@ fn waits_for_others(job: &JobView, settings: &Settings) -> Option<String> {
         behind[index] =
             vertex.shape.inputs.iter().any(|(from, _)| *from == at || behind.get(*from) == Some(&true));
     }
-    let slow =
-        job.vertices.iter().zip(&behind).filter(|(_, is_behind)| **is_behind).map(|(vertex, _)| vertex);
-    let slow = slow.max_by(|one, other| most(one, busy).total_cmp(&most(other, busy)));
+    let slow = job.vertices.iter().enumerate().filter(|(index, _)| behind[*index]);
+    let slow = slow.max_by(|(_, one), (_, other)| most(one, busy).total_cmp(&most(other, busy)));
     let waits_for = match slow {
-        Some(slow) if most(slow, busy) >= 10.0 => {
+        Some((index, slow)) if most(slow, busy) >= 10.0 => {
             let call =
                 slow.subtasks.iter().filter_map(|subtask| subtask.call.as_ref()).max_by_key(|call| call.ms);
             let call = call.map(|call| format!(", {} now", call.sentence())).unwrap_or_default();
@@ -159,11 +184,11 @@ fn waits_for_others(job: &JobView, settings: &Settings) -> Option<String> {
             let operator =
                 operator.map(|(_, operator, _)| format!(", most of it with {}", operator.in_short()));
             let operator = operator.unwrap_or_default();
-            format!("{}, which is busy {:.0} % of its{operator}{call}", slow.shape.name, most(slow, busy))
+            format!("{}, which is busy {:.0} % of its{operator}{call}", job.title(index), most(slow, busy))
         }
         _ => "those behind it".to_owned(),
     };
-    let name = &job.vertices[at].shape.name;
+    let name = job.title(at);
     Some(format!("{}: {name} waits {waits:.0} % of its time for {waits_for}", called(job)))
 }
 
@@ -225,6 +250,31 @@ mod tests {
         assert!(found(&job).is_empty(), "it has no more rows than others");
         with_load(&mut job, 1, &[(90.0, 0.0, 50.0), (100.0, 0.0, 900.0), (90.0, 0.0, 50.0)]);
         assert!(found(&job).is_empty(), "all have much to do");
+    }
+
+    #[test]
+    fn a_hot_key_is_the_cause_while_one_of_its_batches_takes_long() {
+        let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[], &[]])]);
+        with_load(&mut job, 1, &[(0.0, 0.0, 0.0), (100.0, 0.0, 0.0)]);
+        job.vertices[1].subtasks[0].metrics = vec![("numRecordsIn", 500)];
+        job.vertices[1].subtasks[1].metrics = vec![("numRecordsIn", 9_500)];
+        let mut rules = |ms, is_outside, has_key: bool| {
+            let subtask = &mut job.vertices[1].subtasks[1];
+            subtask.call = Some(CallView { what: "computing Calc".into(), ms, is_outside });
+            subtask.hot_key = has_key.then(|| HotKey { key: "EWR".into(), percent: 97 });
+            found(&job).into_iter().map(|(rule, _)| rule).collect::<Vec<_>>()
+        };
+        assert_eq!(rules(61_000, false, true), ["skew"]);
+        assert_eq!(rules(61_000, false, false), ["task-hangs"]);
+        assert_eq!(rules(61_000, true, true), ["task-hangs"], "it waits for somebody else");
+        assert_eq!(rules(LONGEST_BATCH_MS, false, true), ["task-hangs", "skew"]);
+    }
+
+    #[test]
+    fn tasks_of_one_name_are_told_apart() {
+        let mut job = job_of(&[(&[], &[&[]]), (&[0], &[&[]]), (&[1], &[&[]])]);
+        std::sync::Arc::make_mut(&mut job.vertices[2].shape).name = "v1".into();
+        assert_eq!([0, 1, 2].map(|vertex| job.title(vertex)), ["v0", "v1 #1", "v1 #2"]);
     }
 
     #[test]

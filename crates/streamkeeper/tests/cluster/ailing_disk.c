@@ -1,5 +1,5 @@
-// A disk that ails, for a process that loads this first: while $AILING/slow is there, each sync takes 600 ms more; while $AILING/full is there,
-// nothing can be written. Full are files whose path has $AILING_PATH in it, or else logs of transactions.
+// A disk that ails, for a process that loads this first: while $AILING/slow is there, each sync takes 600 ms more, or as many as it says;
+// while $AILING/full is there, nothing can be written. Full are files whose path has $AILING_PATH in it, or else logs of transactions.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -14,15 +14,26 @@ static int is(const char *what) {
     return access(path, F_OK) == 0;
 }
 
+static void wait_if_slow(void) {
+    char path[4096];
+    int ms = 600;
+    snprintf(path, sizeof path, "%s/slow", getenv("AILING"));
+    FILE *file = fopen(path, "r");
+    if (!file) return;
+    if (fscanf(file, "%d", &ms) != 1) ms = 600;
+    fclose(file);
+    usleep(ms * 1000);
+}
+
 int fsync(int file) {
     int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, "fsync");
-    if (is("slow")) usleep(600000);
+    wait_if_slow();
     return real(file);
 }
 
 int fdatasync(int file) {
     int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, "fdatasync");
-    if (is("slow")) usleep(600000);
+    wait_if_slow();
     return real(file);
 }
 

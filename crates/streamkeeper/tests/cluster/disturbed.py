@@ -25,7 +25,6 @@ from processes import Cluster
 HERE = os.path.dirname(os.path.abspath(__file__))
 SOON = {"for": "1 s"}
 RULES = {
-    "task-hangs": {"threshold": 2},
     "late-rows": {"for": "4 s"},
     "malformed-rows": {"for": "4 s"},
     "job-restarts": {"for": "6 s"},
@@ -43,7 +42,7 @@ SET 'execution.checkpointing.tolerable-failed-checkpoints' = '1000000';
 {sql}"""
 TICKS = """CREATE TEMPORARY TABLE ticks (n BIGINT, k AS {key}) WITH ('connector' = 'datagen', 'rows-per-second' = '{rate}',
   'fields.n.min' = '0', 'fields.n.max' = '1000000');"""
-# It takes some milliseconds for each row.
+# It takes about a millisecond for each row. Jobs with it get far more rows than the fastest machine can take.
 SLOW = "CHAR_LENGTH(REGEXP_REPLACE(REPEAT(CAST({0} AS STRING) || 'x', 100), '[0-9]+x', 'y'))"
 CLICKS = """CREATE TEMPORARY TABLE clicks (at TIMESTAMP(3), n INT, WATERMARK FOR at AS at) WITH ('connector' = 'filesystem',
   'path' = '{path}', 'format' = 'csv', 'csv.ignore-parse-errors' = 'true', 'source.monitor-interval' = '200 ms');
@@ -99,12 +98,15 @@ class Host(Cluster):
         found = json.loads(self.command("doctor", "--json", "-m", self.address(), "--zookeeper", self.server.address))["findings"]
         return {one["check"]: one["seen"] for one in found if one["severity"] != "ok"}
 
+    def watch(self, more=None):
+        settings = {"rules": MACHINE | ({} if self.args.usual else RULES | (more or {})), "settle": "1 s"}
+        self.command("alerts", "set", "--file", "-", "-m", self.address(), text=json.dumps(settings))
+
     def set_up(self):
         self.start_all()
         self.leading()
         self.until("all TaskManagers", lambda: len((self.ask("/taskmanagers") or {"taskmanagers": []})["taskmanagers"]) == len(self.workers))
-        settings = {"rules": MACHINE | ({} if self.args.usual else RULES), "settle": "1 s"}
-        self.command("alerts", "set", "--file", "-", "-m", self.address(), text=json.dumps(settings))
+        self.watch()
         # That it has no slots to spare, either.
         self.usual = {*self.doctor(), "slots"}
 
@@ -142,19 +144,21 @@ def hot_key(host):
     """One key has nearly all rows, and its subtask does something slow with each."""
     key = "CASE WHEN MOD(n, 20) = 0 THEN CAST(MOD(n, 97) AS STRING) ELSE 'EWR' END"
     airports = "(SELECT DISTINCT k, 1 AS one FROM ticks) AS a"
-    sql = ticks("blackhole", f"SELECT {SLOW.format('t.n + a.one')} FROM ticks AS t JOIN {airports} ON t.k = a.k", 2_000, key)
+    sql = ticks("blackhole", f"SELECT {SLOW.format('t.n + a.one')} FROM ticks AS t JOIN {airports} ON t.k = a.k", 20_000, key)
     with host.runs("flights", sql, "-p", "4"):
         return host.tell("hot key", "skew", "flights", "'EWR' is in")
 
 
 def slow_function(host):
     """It is in the task of its source, where nobody is seen to wait."""
-    with host.runs("texts", ticks("blackhole", f"SELECT {SLOW.format('n')} FROM ticks", 1_000), "-p", "1"):
+    with host.runs("texts", ticks("blackhole", f"SELECT {SLOW.format('n')} FROM ticks", 20_000), "-p", "1"):
         return host.tell("slow function", "back-pressure", "texts", "REGEXP_REPLACE")
 
 
 def stuck_sink(host):
     """Nobody takes what is printed."""
+    # Only here: on a busy machine any batch may take so long.
+    host.watch({"task-hangs": {"threshold": 2}})
     with host.runs("prints", ticks("print", "SELECT n FROM ticks", 100_000), "-p", str(2 * len(host.workers))):
         told = host.tell("stuck database", "task-hangs", "prints", "writing to table seen")
         threading.Thread(target=lambda: [None for _ in host.running[host.workers[-1]].stdout], daemon=True).start()
@@ -170,7 +174,7 @@ def ailing(host, what, content=""):
 
 
 def slow_disk(host):
-    with host.runs("steady", ticks("blackhole", "SELECT COUNT(*) FROM ticks GROUP BY n")), ailing(host, "slow"):
+    with host.runs("steady", ticks("blackhole", "SELECT COUNT(*) FROM ticks GROUP BY n")), ailing(host, "slow", "1500"):
         return host.tell("slow disk", "slow-checkpoint", "steady", "went to writing the state")
 
 

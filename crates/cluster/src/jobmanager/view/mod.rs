@@ -173,6 +173,18 @@ impl JobView {
         format!("{}/chk-{checkpoint}", self.checkpoint_directory)
     }
 
+    /// What people are told that a vertex is called: its name, and among several of one name which it is, as in `Join #2`.
+    pub fn title(&self, vertex: usize) -> String {
+        let Some(name) = self.vertices.get(vertex).map(|vertex| &vertex.shape.name) else {
+            return String::new();
+        };
+        let equal = |vertices: &[VertexView]| vertices.iter().filter(|of| of.shape.name == *name).count();
+        match equal(&self.vertices) {
+            1 => name.clone(),
+            _ => format!("{name} #{}", equal(&self.vertices[..=vertex])),
+        }
+    }
+
     /// Bytes of an operator's state in the latest checkpoint; `None`: this JobManager has seen none.
     pub fn state_bytes(&self, vertex: usize, operator: usize) -> Option<u64> {
         self.history.latest_completed()?.operators.get(&(vertex, operator)).copied()
