@@ -39,7 +39,7 @@ struct Entry<'a> {
     rows_per_s: Option<f64>,
     lag_ms: Option<f64>,
     /// The task that is busy for most of its time, and how much of it in percent.
-    busiest: Option<(&'a str, f64)>,
+    busiest: Option<(String, f64)>,
 }
 
 /// What somebody looks for.
@@ -184,13 +184,13 @@ fn by_state(job: &JobView, watches: bool, now: i64) -> Option<Need> {
 fn entry<'a>(job: &'a JobView, needs: &BTreeMap<String, Need>, trends: &Trends) -> Entry<'a> {
     let lives = !job.state.is_terminal();
     let latest = |measure| trends.latest(&job.id, measure).filter(|_| lives);
-    let busy = |vertex: &'a VertexView| {
+    let busy = |(at, vertex): (usize, &VertexView)| {
         let rates =
             vertex.subtasks.iter().filter_map(|subtask: &SubtaskView| subtask.rate("busyTimeMsPerSecond"));
-        rates.reduce(f64::max).map(|per_second| (vertex.shape.name.as_str(), per_second / 10.0))
+        rates.reduce(f64::max).map(|per_second| (at, per_second / 10.0))
     };
-    let busiest =
-        job.vertices.iter().filter(|_| lives).filter_map(busy).max_by(|(_, a), (_, b)| a.total_cmp(b));
+    let loads = job.vertices.iter().enumerate().filter(|_| lives).filter_map(busy);
+    let busiest = loads.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(at, busy)| (job.title(at), busy));
     Entry {
         job,
         need: needs.get(&job.id).cloned(),
@@ -237,7 +237,7 @@ impl Entry<'_> {
             "attention": need.as_ref().map(|need| json!({ "severity": need.severity.name(), "text": need.text })),
             "rows_per_s": self.rows_per_s.map(rounded),
             "rows_per_s_before": curve.collect::<Vec<_>>(),
-            "busiest_task": self.busiest.map(|(task, busy)| json!({ "name": task, "busy_percent": rounded(busy) })),
+            "busiest_task": self.busiest.as_ref().map(|(task, busy)| json!({ "name": task, "busy_percent": rounded(*busy) })),
             "lag_ms": self.lag_ms.map(f64::round),
         })
     }
@@ -257,7 +257,9 @@ fn order(sort: Sort, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
         Sort::Name => by_name(),
         Sort::State => a.job.state.to_string().cmp(&b.job.state.to_string()),
         Sort::Rows => largest(a.rows_per_s, b.rows_per_s),
-        Sort::Busy => largest(a.busiest.map(|(_, busy)| busy), b.busiest.map(|(_, busy)| busy)),
+        Sort::Busy => {
+            largest(a.busiest.as_ref().map(|(_, busy)| *busy), b.busiest.as_ref().map(|(_, busy)| *busy))
+        }
         Sort::Lag => largest(a.lag_ms, b.lag_ms),
         Sort::Started => b.job.started_ms.cmp(&a.job.started_ms),
     };

@@ -107,7 +107,7 @@ fn under_way(job: &JobView, checkpoint: &CheckpointView) -> Value {
     let subtasks = |is: &dyn Fn(Subtask) -> bool| {
         let of = |(v, vertex): (usize, &VertexView)| {
             let found: Vec<usize> = (0..vertex.subtasks.len()).filter(|s| is((v, *s))).collect();
-            (!found.is_empty()).then(|| json!({ "task": vertex.shape.name, "subtasks": found }))
+            (!found.is_empty()).then(|| json!({ "task": job.title(v), "subtasks": found }))
         };
         job.vertices.iter().enumerate().filter_map(of).collect::<Vec<_>>()
     };
@@ -210,9 +210,11 @@ fn vertex(job: &JobView, at: usize, vertex: &VertexView) -> Value {
         let rates = subtask.rates.iter().map(|(name, rate)| (name.to_string(), json!(rate)));
         let own = subtask.own.iter().map(|(name, value)| (name.clone(), json!(value)));
         let call = subtask.call.as_ref();
+        let states = subtask.since.iter().map(|(state, at)| json!({ "state": state, "since_ms": at }));
         json!({
             "subtask": index,
             "state": subtask.state,
+            "states": states.collect::<Vec<_>>(),
             "attempt": subtask.attempt,
             "started_ms": Some(subtask.start_ms()).filter(|at| *at >= 0),
             "taskmanager": subtask.worker,
@@ -226,6 +228,7 @@ fn vertex(job: &JobView, at: usize, vertex: &VertexView) -> Value {
     json!({
         "id": shape.id,
         "name": shape.name,
+        "title": job.title(at),
         "parallelism": shape.parallelism,
         "is_source": shape.is_source,
         "is_unbounded": shape.is_unbounded,

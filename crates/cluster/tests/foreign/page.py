@@ -16,7 +16,7 @@ from standalone import Standalone
 NAME = "<b>week&end</b>"
 
 # Wrong in its last line.
-SCRIPT = f"""SET 'pipeline.name' = '{NAME}';
+SCRIPT = f"""SET 'pipeline.name' = '{NAME}'; SET 'my.password' = 'hunter2';
 CREATE TEMPORARY TABLE bids (bidder BIGINT, price BIGINT) WITH (
   'connector' = 'datagen', 'rows-per-second' = '300', 'fields.bidder.min' = '1', 'fields.bidder.max' = '9');
 CREATE TEMPORARY TABLE s (bidder BIGINT, n BIGINT) WITH ('connector' = 'blackhole');
@@ -99,6 +99,8 @@ def tuesday(browser, cluster):
     browser.see(r"GroupAggregate\(groupBy=\[bidder\]", r"[\d,]+ rows in, [\d,]+ out")
     for tab, patterns in {
         "Tasks": [r"TableSourceScan\("],
+        "Timeline": [r"deploying [\d.]+ m?s · running \d+"],
+        "Settings": [r"Set for this job[^$]+pipeline\.name", r"my\.password\s+\*{6}", r"cluster's configuration[^$]+interval\s+500ms"],
         "Checkpoints": ["completed and 0 failed", r"Checkpoint \d+\s+Completed"],
         "Events": ["job-running"],
         "SQL": ["INSERT INTO s SELECT bidder", "'rows-per-second' = '300'"],
@@ -169,8 +171,7 @@ def thursday_and_friday(browser):
     browser.click("Savepoint")
     browser.click("Take it")
     browser.see("Savepoint: /.*/savepoint-")
-    browser.click("Checkpoint")
-    browser.see(r"Checkpoint \d+ of .* is complete")
+    on_a_telephone(browser)
     browser.click("Upgrade")
     browser.see("Upgrade " + re.escape(NAME))
     text = browser.wait("the job's script", lambda: browser.js("document.getElementById('script').value"))
@@ -239,7 +240,8 @@ def slow_job(browser):
 def pictures(browser, job, directory):
     """Each view on a telephone: nothing is wider than that. With a directory also on other screens, and as pictures."""
     job = slow_job(browser) if directory else job
-    views = {"jobs": "", "cluster": "cluster", "job": f"jobs/{job}", "sql": "sql", "events": "events", "alerts": "alerts", "configuration": "configuration/shared/rules",
+    views = {"jobs": "", "cluster": "cluster", "job": f"jobs/{job}", "timeline": f"jobs/{job}/timeline", "settings": f"jobs/{job}/settings",
+             "sql": "sql", "events": "events", "alerts": "alerts", "configuration": "configuration/shared/rules",
              "zookeeper": "zookeeper", "logs": "logs/jobmanager/standalone-0.log"}
     screens = {"telephone": (390, 844, False)}
     if directory:
@@ -254,6 +256,18 @@ def pictures(browser, job, directory):
             assert wide <= width, f"{name} is {wide} wide on a screen of {width}"
             if directory:
                 browser.picture(f"{directory}/{name}-{screen}.png")
+
+
+def on_a_telephone(browser):
+    """What can be done with a job is folded, and can be done."""
+    browser.device(390, 844, False)
+    browser.see("Actions")
+    assert not browser.find("//button[.='Checkpoint']")
+    browser.click("Actions")
+    browser.click("Checkpoint")
+    browser.see(r"Checkpoint \d+ of .* is complete")
+    assert not browser.find("//button[.='Checkpoint']")
+    browser.device(1280, 900, False)
 
 
 def tour(cluster, browser, address, directory=None):

@@ -135,10 +135,27 @@ const words = async () => {
 };
 
 /** Who holds others up is found behind those who wait, and a hot key by its subtask. */
+const names = async () => {
+  const { keysOf, operatorsOf } = await load("names");
+  equal("the second of a name", operatorsOf("Calc -> s[Sink] #2"), ["Calc", "s #2"]);
+  const of = (...does) => keysOf({ operators: does.map((does) => ({ does })) });
+  equal("keys", of("Calc(select=[k], where=[(n > 0)])", "GroupAggregate(groupBy=[k, m], select=[k])"), "by k, m");
+  equal("a condition", of("Join(joinType=[InnerJoin], where=[(k = k0)], select=[k])"), "on k = k0");
+  equal("none", of("Calc(select=[k], where=[(n > 0)])", ""), null);
+};
+
+const timelines = async () => {
+  const { spansOf } = await load("timeline");
+  const of = (...states) => spansOf({ states: states.map(([state, since_ms]) => ({ state, since_ms })) }, 90).map(Object.values);
+  equal("one that runs", of(["CREATED", 1], ["RUNNING", 5]).flat(), ["CREATED", 1, 5, "RUNNING", 5, 90]);
+  equal("one that has ended", of(["RUNNING", 5], ["FAILED", 7]), [["RUNNING", 5, 7]]);
+  equal("a browser whose clock is behind", of(["RUNNING", 95]), [["RUNNING", 95, 95]]);
+};
+
 const bottlenecks = async () => {
   const { bottleneck, loadOf } = await load("load");
-  const task = (name, from, subtasks) => ({
-    name,
+  const task = (title, from, subtasks) => ({
+    title,
     inputs: from.map((vertex) => ({ vertex })),
     subtasks: subtasks.map(([busy, held, rows]) => ({
       state: "RUNNING",
@@ -214,6 +231,6 @@ const secrets = async () => {
 };
 
 (async () => {
-  for (const check of [graphs, stacks, rows, sheets, words, bottlenecks, sentences, secrets]) await check();
+  for (const check of [graphs, stacks, rows, sheets, words, names, timelines, bottlenecks, sentences, secrets]) await check();
   return "";
 })().then(done, (error) => done(String(error)));

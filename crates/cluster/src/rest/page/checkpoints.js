@@ -30,7 +30,7 @@ const whereTo = (job, id) => {
       const { start_delay, alignment, checkpoint_duration: took } = part.summary;
       return [
         [
-          operatorsOf(vertex.name).join(" → "),
+          operatorsOf(vertex.title).join(" → "),
           `${part.num_acknowledged_subtasks} of ${part.num_subtasks}`,
           longest(start_delay),
           longest(alignment.duration),

@@ -4,7 +4,7 @@ import { el, svg } from "./dom.js";
 import { number } from "./format.js";
 import { layout } from "./layout.js";
 import { slowestOperator } from "./load.js";
-import { operatorsOf } from "./names.js";
+import { keysOf, operatorsOf } from "./names.js";
 import { stack } from "./stack.js";
 
 const [WIDTH, GAP] = [236, 92];
@@ -60,7 +60,7 @@ const rowsOf = (vertex) => {
 /** The operators, and of one that takes most of the time how much. */
 const operators = (vertex) => {
   const slowest = slowestOperator(vertex);
-  return operatorsOf(vertex.name).map((name, at) => [
+  return operatorsOf(vertex.title).map((name, at) => [
     at > 0 && " → ",
     slowest?.at === at ? el("u", { title: `${Math.round(slowest.percent)} % of the task's time goes to it` }, name) : name,
   ]);
@@ -85,10 +85,11 @@ const box = (vertex, v, load, isFailed, wasFailed, place, selected, path) => {
       href: `#/${path}/task/${v}`,
       class: `vertex ${isFailed || wasFailed ? "bad" : cssOf(load)}`,
       style: `left:${place.x}px;top:${place.y}px;width:${place.width}px;height:${place.height}px;--busy:${load.busy ?? 0}%`,
-      title: vertex.name,
+      title: vertex.title,
       "aria-current": v === selected && "true",
     },
     el("b", {}, operators(vertex)),
+    keysOf(vertex) && el("code", {}, keysOf(vertex)),
     el("em", {}, state),
     el("span", {}, more.filter(Boolean).join(" · ")),
     cells(load),
@@ -111,7 +112,7 @@ export const graph = (vertices, loads, failed, path, selected) => {
   // There is a margin around the view, and another one around the graph.
   const room = document.getElementById("view").clientWidth - (innerWidth < 900 ? 70 : 90);
   const isNarrow = room < NARROW;
-  const heights = vertices.map((vertex) => 62 + 19 * linesOf(vertex.name, isNarrow ? Math.floor(room / 10) : CHARACTERS));
+  const heights = vertices.map((vertex) => (keysOf(vertex) ? 81 : 62) + 19 * linesOf(vertex.title, isNarrow ? Math.floor(room / 10) : CHARACTERS));
   const edges = vertices.flatMap((vertex, to) => vertex.inputs.map(({ vertex: from, exchange }) => ({ from, to, exchange })));
   const placed = isNarrow ? stack(heights, edges, room) : across(heights, edges);
   const lines = placed.lines.map(({ d, text }, at) => {
@@ -131,7 +132,7 @@ export const graph = (vertices, loads, failed, path, selected) => {
   const zoom = Math.max(SMALLEST, Math.min(1, room / placed.width));
   const size = `width:${placed.width}px;height:${placed.height}px;zoom:${zoom.toFixed(3)}`;
   const says = vertices.map(
-    (vertex) => `${vertex.name} reads ${vertex.inputs.map((input) => vertices[input.vertex].name).join(" and ") || "from outside"}`,
+    (vertex) => `${vertex.title} reads ${vertex.inputs.map((input) => vertices[input.vertex].title).join(" and ") || "from outside"}`,
   );
   return el(
     "div",

@@ -12,8 +12,10 @@ import { bottleneck, loadOf } from "./load.js";
 import { shortName } from "./names.js";
 import { cancel, checkpoint, rescale, runAgain, savepoint, stop } from "./operations.js";
 import { causes } from "./pulse.js";
+import { settingsTab } from "./settings.js";
 import { spark } from "./spark.js";
 import { taskDetails, taskTable } from "./tasks.js";
+import { timelineTab } from "./timeline.js";
 import { chartsOfJob, liveFigures, trendsOfJob } from "./trends.js";
 
 /** A task that has failed is marked for so long. */
@@ -22,22 +24,25 @@ const LATELY_MS = 10 * 60_000;
 const ENDED = ["FINISHED", "CANCELED", "FAILED"];
 const lives = (job) => !ENDED.includes(job.state);
 
+/** On a telephone they would fill the screen before anything is seen of the job: there they are folded. */
 const tools = (job) => {
   const needs = { needs: "operate" };
-  return el(
+  // Only some JobManagers can.
+  const again = job.can_rerun && button("Run again", () => runAgain(job), { class: "primary", ...needs });
+  if (!lives(job)) return el("div", { class: "buttons" }, again);
+  const all = el(
     "div",
     { class: "buttons" },
-    // Only some JobManagers can.
-    job.can_rerun && button("Run again", () => runAgain(job), { class: "primary", ...needs }),
-    lives(job) && [
-      button("Savepoint", () => savepoint(job), needs),
-      button("Rescale", () => rescale(job), needs),
-      button("Upgrade", () => openUpgrade(job), needs),
-      button("Stop", () => stop(job, continueFrom), needs),
-      button("Checkpoint", () => checkpoint(job), needs),
-      button("Cancel", () => cancel(job), { class: "danger", ...needs }),
-    ],
+    button("Savepoint", () => savepoint(job), needs),
+    button("Rescale", () => rescale(job), needs),
+    button("Upgrade", () => openUpgrade(job), needs),
+    button("Stop", () => stop(job, continueFrom), needs),
+    button("Checkpoint", () => checkpoint(job), needs),
+    button("Cancel", () => cancel(job), { class: "danger", ...needs }),
   );
+  if (!matchMedia("(max-width: 44em)").matches) return all;
+  const fold = (event) => event.target.closest("button") && (event.currentTarget.open = false);
+  return el("details", { class: "menu", click: fold }, el("summary", {}, "Actions"), all);
 };
 
 const heading = (job) => {
@@ -145,10 +150,12 @@ const TABS = {
     "Tasks",
     (job, loads) => [taskTable(job.vertices, loads, "jobs/" + job.jobid), job.vertices.map((vertex, v) => taskDetails(vertex, loads[v]))].flat(),
   ],
+  timeline: ["Timeline", timelineTab],
   checkpoints: ["Checkpoints", checkpointTab],
   failures: ["Failures", failuresOf],
   events: ["Events", eventsOf],
   sql: ["SQL", sql],
+  settings: ["Settings", settingsTab],
 };
 
 export const job = async (place, again) => {

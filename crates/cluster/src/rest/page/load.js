@@ -73,7 +73,7 @@ export const bottleneck = (vertices, loads) => {
         : "It waits for what is outside of the job, such as a database or a disk",
     !doing && slowest && `${slowest.name.replace(/\[(Source|Sink)\]$/, "")} takes ${share(slowest.percent)}`,
     doing && `it has been ${doing.what} for ${duration(doing.for_ms)}`,
-    from !== undefined && `${shortName(vertices[from].name)} waits for it ${share(loads[from].held)}`,
+    from !== undefined && `${shortName(vertices[from].title)} waits for it ${share(loads[from].held)}`,
   ].filter(Boolean);
   const why = hot
     ? ` Subtask ${hot.subtask} gets ${Math.round(hot.share)} % of the rows: ${key ? `key ${key.key} comes` : "some keys come"} far more often than others, and more subtasks do not help.`
@@ -85,7 +85,7 @@ export const bottleneck = (vertices, loads) => {
     // More subtasks do not help one that has most rows, nor a database that does not answer.
     isHelped: hot === null && !doing && busy >= 50,
     isAlone,
-    first: `${shortName(vertices[found].name)} ${isAlone ? "sets the pace" : "is the bottleneck"}.`,
+    first: `${shortName(vertices[found].title)} ${isAlone ? "sets the pace" : "is the bottleneck"}.`,
     then: ` ${says.join("; ")}.${why}`,
   };
 };

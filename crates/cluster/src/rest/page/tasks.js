@@ -83,8 +83,8 @@ export const taskDetails = (vertex, load, close) => {
   const malformed = sumOf(vertex, "numRecordsInErrors");
   return el(
     "section",
-    { class: "task", "data-key": "task " + vertex.id, "aria-label": vertex.name },
-    el("h2", {}, operatorsOf(vertex.name).join(" → "), close),
+    { class: "task", "data-key": "task " + vertex.id, "aria-label": vertex.title },
+    el("h2", {}, operatorsOf(vertex.title).join(" → "), close),
     late + malformed > 0 &&
       el("p", { class: "warn" }, [
         late > 0 && `${number(late)} rows came too late and were dropped.`,
@@ -118,7 +118,7 @@ export const taskTable = (vertices, loads, path) =>
       "Watermark (UTC)",
     ],
     vertices.map((vertex, v) => [
-      link(`${path}/task/${v}`, operatorsOf(vertex.name).join(" → ")),
+      link(`${path}/task/${v}`, operatorsOf(vertex.title).join(" → ")),
       vertex.parallelism,
       time(loads[v]),
       loads[v].in === null ? "" : number(loads[v].in),

@@ -105,7 +105,8 @@ const charts = (specs) => (found, events, again) => {
     .map(({ lines, ...spec }) => {
       const values = lines.map(([name, series]) => [name, found.series[series] ?? []]);
       return (
-        values.some(([, all]) => all.some((value) => value !== null)) &&
+        // One value is no line yet.
+        values.some(([, all]) => all.filter((value) => value !== null).length > 1) &&
         chart({ ...spec, lines: values, from_ms: found.from_ms, step_ms: found.step_ms, events: marksOf(events) })
       );
     })
@@ -114,7 +115,7 @@ const charts = (specs) => (found, events, again) => {
     "section",
     { "aria-label": "Charts" },
     el("p", { class: "buttons" }, "The last ", ranges),
-    drawn.length > 0 ? el("div", { class: "charts" }, drawn) : el("p", { class: "dim" }, "Nothing was measured yet."),
+    drawn.length > 0 ? el("div", { class: "charts" }, drawn) : el("p", { class: "dim" }, "Too little was measured yet."),
   );
 };
 export const chartsOfJob = charts(JOB);
