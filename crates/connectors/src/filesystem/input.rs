@@ -13,6 +13,7 @@ use streamkeeper_files::object::{self, Reading};
 use streamkeeper_text::{Charset, CharsetReader, Encoding, START_BYTES, Utf16Reader, encoding};
 
 use super::files::InputFile;
+use super::line_ends::{self, LineFeeds};
 use super::ranges::Ranges;
 use super::workbook::is_workbook;
 use super::{pipe, workbook, zip};
@@ -67,7 +68,7 @@ pub(crate) struct Input {
 /// # Errors
 /// When it cannot be read, is no text, or is shorter.
 pub(crate) fn open(path: &Path, position: u64, content: Content) -> OperatorResult<Input> {
-    open_at(path, position, content).map_err(|e| match e.kind() {
+    open_lines_at(path, position, content).map_err(|e| match e.kind() {
         ErrorKind::UnexpectedEof if position > 0 => OperatorError::fatal(format!(
             "{} is shorter than the {position} bytes that had been read of it when the checkpoint was taken: it was replaced or cut; start \
              without the checkpoint to read it anew",
@@ -145,6 +146,19 @@ impl Read for Stored {
             Self::Compressed(bytes) => bytes.read(into),
         }
     }
+}
+
+fn open_lines_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
+    let input = open_at(path, position, content)?;
+    if !matches!(content, Content::Lines(_)) {
+        return Ok(input);
+    }
+    let mut start = Vec::new();
+    open_at(path, 0, content)?.text.take(line_ends::TELLING_BYTES).read_to_end(&mut start)?;
+    Ok(match line_ends::is_cr(&start) {
+        Some(true) => Input { text: Box::new(LineFeeds { text: input.text, is_cr: Some(true) }), ..input },
+        _ => input,
+    })
 }
 
 fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
@@ -227,7 +241,8 @@ pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::
         (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
     }
     let (encoding, mark, charset) = stored_as(&start, content)?;
-    Ok(decoded(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset))
+    let text = decoded(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
+    Ok(if matches!(content, Content::Lines(_)) { Box::new(LineFeeds { text, is_cr: None }) } else { text })
 }
 
 /// Refuses files of other programs that are easily taken for text, by their first bytes.

@@ -26,6 +26,7 @@ pub(crate) mod facts;
 pub(crate) mod files;
 pub(crate) mod input;
 mod known;
+mod line_ends;
 pub(crate) mod lines;
 mod partition_time;
 pub(crate) mod partitioned;

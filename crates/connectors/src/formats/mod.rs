@@ -71,6 +71,8 @@ impl Unreadable {
 pub(crate) enum Content {
     /// Characters. If they are no Unicode, they are in this encoding.
     Text(Charset),
+    /// The same, of a file whose lines may end with CR alone.
+    Lines(Charset),
     /// The text of this sheet of a workbook.
     Sheet(SheetName),
     /// Bytes as they are.
@@ -81,7 +83,7 @@ impl Content {
     /// How its characters are encoded, if it has some.
     pub(crate) fn charset(self) -> Option<Charset> {
         match self {
-            Self::Text(charset) => Some(charset),
+            Self::Text(charset) | Self::Lines(charset) => Some(charset),
             Self::Sheet(_) => Some(Charset::UTF_8),
             Self::Bytes => None,
         }
@@ -410,7 +412,9 @@ impl Format {
             {
                 "a table with 'csv.columns-by-name', 'csv.charset' or 'csv.sheet'".to_owned()
             }
-            Self::Csv(options) if options.written != Written::default() => {
+            Self::Csv(options)
+                if options.written != Written::default() || !options.other_decimal.is_empty() =>
+            {
                 "a table with 'csv.decimal-separator' or 'csv.date-order'".to_owned()
             }
             Self::Raw(options) if options.charset != Charset::UTF_8 => {
@@ -478,7 +482,9 @@ impl Format {
             Self::Raw(_) if columns.iter().any(is_binary) => Content::Bytes,
             Self::Avro(..) => Content::Bytes,
             Self::Csv(options) => options.sheet.map_or(Content::Text(options.charset), Content::Sheet),
+            Self::Raw(options) if options.exact => Content::Lines(options.charset),
             Self::Raw(options) => Content::Text(options.charset),
+            Self::Log(_) => Content::Lines(Charset::UTF_8),
             _ => Content::Text(Charset::UTF_8),
         }
     }

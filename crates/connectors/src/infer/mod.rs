@@ -1,10 +1,12 @@
 //! Files as a table without a definition: format, options and columns are found in their first bytes.
 //!
-//! - `csv`, `json`, `log`: what the text says; `self_described`: what Parquet and Arrow files say themselves; `partitions`: what their directories say; `value`: which types a text can have
+//! - `csv`, `json`, `log`: what the text says; `self_described`: what Parquet and Arrow files say themselves; `partitions`: what their directories say; `value`: which types a text can have;
+//!   `blanks`: those that only look like others
 //!
 //! Invariant: the table is an ordinary one of the `filesystem` connector. A later record that does not fit its columns is an error, never
 //! another value.
 
+mod blanks;
 mod csv;
 mod json;
 mod log;
@@ -258,9 +260,13 @@ fn infer(samples: &[Sample], given: &Given) -> Result<Inferred, String> {
             ));
         }
     }
+    let with_blanks = |mut inferred: Inferred| {
+        inferred.remarks.extend(blanks::remark(samples));
+        inferred
+    };
     match layout {
-        Layout::Csv(delimiter) => csv::infer(samples, delimiter, given),
-        Layout::Json => json::infer(samples),
+        Layout::Csv(delimiter) => csv::infer(samples, delimiter, given).map(with_blanks),
+        Layout::Json => json::infer(samples).map(with_blanks),
         Layout::Lines => Ok(Inferred {
             format: "text, a row for each line".to_owned(),
             remarks: log::remark(first).into_iter().collect(),

@@ -159,6 +159,11 @@ fn csv_files_as_offices_keep_them() {
             "format=csv field-delimiter=; ignore-first-line=true decimal-separator=, | Pos STRING, Preis DOUBLE, Summe DOUBLE",
         ),
         (
+            "a column of another program",
+            "Ort;Breite;Preis;Summe\nUlm;48.40;1,50 €;2,5\nRom;41.89;1.002,50 €;3\n",
+            "format=csv field-delimiter=; ignore-first-line=true decimal-separator=, except=Breite | Ort STRING, Breite DOUBLE, Preis DOUBLE, Summe DOUBLE",
+        ),
+        (
             "a row with an id alone",
             "1;a;3\n2;;\n3;b;4\n",
             "format=csv field-delimiter=; | column0 BIGINT, column1 STRING, column2 BIGINT",
@@ -170,6 +175,55 @@ fn csv_files_as_offices_keep_them() {
     let log =
         "1.2.3.4 - - [20/Dec/2025:00:00:01 +0100] \"GET / HTTP/1.1\" 200 5 \"-\" \"A (X; Y; Z)\"\n".repeat(3);
     assert_eq!(told(&[("access", log.as_str())]), "format=raw | line STRING");
+}
+
+/// The rows of a file, as its inferred table reads them, and what is remarked of it.
+fn read(text: &str) -> (String, String) {
+    let inferred = infer(&[sample("a.csv", text)], &Given::default()).unwrap();
+    let given = inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+    let format = crate::formats::Format::Csv(Given::new(&given).unwrap().csv.unwrap()).exact(false);
+    let all: Vec<usize> = (0..inferred.columns.len()).collect();
+    let mut decoder = format.decoder(&inferred.columns, &all);
+    decoder.start_file();
+    decoder.decode(text.as_bytes(), true, usize::MAX, 100).map_err(|error| error.reason).unwrap();
+    let mut out = Vec::new();
+    crate::print::print_batch(&decoder.finish().unwrap(), all.len(), b"", &mut out).unwrap();
+    (String::from_utf8(out).unwrap().replace("+I", "").replace('\n', ""), inferred.remarks.join(". "))
+}
+
+#[test]
+fn what_stands_around_the_rows_of_a_file_without_a_header_is_none_of_them() {
+    let rows = "1,a,3\n2,b,4\n3,c,5\n";
+    for (above, below) in [
+        ("sep=,\r\n", ""),
+        ("Sales of May,,\n,,\n", ""),
+        ("# Exported: 2025-10-17\n# Source: a till\n", ""),
+        ("```csv\n", "```\n"),
+        ("", "Total,,12\n"),
+    ] {
+        assert_eq!(read(&format!("{above}{rows}{below}")).0, "[1, a, 3][2, b, 4][3, c, 5]", "{above}{below}");
+    }
+    assert_eq!(read("sep=,\n9E,,\n9F,1,2\n9G,3,4\n").0, "[9E, null, null][9F, 1, 2][9G, 3, 4]");
+}
+
+#[test]
+fn numbers_against_the_way_of_their_file_are_read_in_their_own_or_told() {
+    let (rows, remarks) = read("a;b;c\n1.5;1,50 €;2.25\n1.234;1.234,00 €;3.5\n");
+    assert_eq!((rows.as_str(), remarks.as_str()), ("[1.5, 1.5, 2.25][1.234, 1234.0, 3.5]", ""));
+    let (rows, remarks) = read("a;b\n1,005;1,50\n");
+    assert!(
+        rows == "[1.005, 1.5]" && remarks.contains("'csv.decimal-separator.except' = 'a'"),
+        "{rows} {remarks}"
+    );
+    let (rows, remarks) = read("Pos;b;c\n1.1;1,5;1,5\n1.10;2,5;2,5\n");
+    assert!(rows.contains("[1.10, ") && remarks.contains("`Pos` stays text"), "{rows} {remarks}");
+}
+
+#[test]
+fn blanks_that_do_not_break_stay_and_are_told_between_words() {
+    let (rows, remarks) = read("name;n\nNew\u{a0}York;1\n");
+    assert!(rows == "[New\u{a0}York, 1]" && remarks.starts_with("'New York' has a blank"), "{remarks}");
+    assert_eq!(read("a;b;c\n1\u{a0}234,5;5,5\u{a0}€;EUR\u{a0}5\n").1, "");
 }
 
 #[test]

@@ -12,6 +12,13 @@ pub(crate) struct Written {
     pub(crate) dates: Option<DateOrder>,
 }
 
+impl Written {
+    /// The same with a decimal comma in the place of a point, and a point in that of a comma.
+    pub(crate) fn with_other_decimal(self) -> Self {
+        Self { decimal: Some(if self.decimal == Some(b',') { b'.' } else { b',' }), ..self }
+    }
+}
+
 /// In which order a date of three numbers has them. With points it is always the day that comes first, and with four digits the year.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DateOrder {

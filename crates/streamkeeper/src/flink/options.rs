@@ -54,7 +54,7 @@ pub(super) fn option(connector: Option<&str>, key: &str, value: &str, directory:
             "Flink would take the header of a CSV file for a row: give it files without one, and drop this option".into(),
         ),
         "csv.ignore-first-line" => Fate::Dropped,
-        "csv.columns-by-name" | "csv.decimal-separator" | "csv.date-order" | "csv.charset" | "csv.sheet" | "json.multi-line" => {
+        "csv.columns-by-name" | "csv.decimal-separator" | "csv.decimal-separator.except" | "csv.date-order" | "csv.charset" | "csv.sheet" | "json.multi-line" => {
             Fate::Refused(format!(
                 "Flink has no '{key}': let `streamkeeper sql` write the file as plain CSV or JSON first, with --output"
             ))

@@ -411,7 +411,7 @@ impl CsvDecoder {
             && !matches!(column, Column::List { .. } | Column::Row { .. });
         if is_null {
             column.push_null();
-        } else if push_written(column, value, options, plain)
+        } else if push_written(column, name, value, options, plain)
             || options.infinity.is_some_and(|infinity| infinity.push(column, name, value))
         {
             if let Some((doubt, becomes)) = misread(column, value) {

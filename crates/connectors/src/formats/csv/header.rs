@@ -11,6 +11,9 @@ use crate::text::number::trim;
 /// The header is one of so many first records.
 const RECORDS: usize = 100;
 
+/// So many lines with one text may be a title.
+const TITLES: usize = 3;
+
 /// What the columns of a header are called, of which none is there twice: the second `a` becomes `a_1`. One without a name is called by its place.
 pub(crate) fn column_names<'a>(header: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
     let names = header.enumerate().map(|(at, name)| match trim(name) {
@@ -43,6 +46,33 @@ pub(crate) fn names_columns(names: &[String], record: &[Vec<u8>], columns: &[Fie
         .filter(|(name, text)| !trim(text).is_empty() && columns.iter().any(|column| column.name == **name));
     let known = known.count();
     known * 2 > filled && (known >= 2 || record.len() == 1 || columns.len() == 1)
+}
+
+/// How many of the first records of a file without a header are no rows of `width` columns: a line `sep=;`, lines without any delimiter, and a title
+/// with an empty line below it. Also whether a row was seen behind them.
+pub(crate) fn count_titles<'a>(
+    records: impl Iterator<Item = impl ExactSizeIterator<Item = &'a [u8]>>,
+    width: usize,
+) -> (usize, bool) {
+    let mut titles = 0;
+    for (at, record) in records.take(RECORDS).enumerate() {
+        let fields = record.len();
+        let filled: Vec<&[u8]> = record.filter(|text| !trim(text).is_empty()).collect();
+        match filled[..] {
+            [hint] if at == 0 && hint.len() <= 5 && hint.to_ascii_lowercase().starts_with(b"sep=") => {
+                titles = 1
+            }
+            _ if width == 1 => return (titles, true),
+            [] => titles = at + 1,
+            [_] if fields == 1 && titles == at => titles = at + 1,
+            // It may be a row that has one value.
+            [text]
+                if text.iter().any(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii())
+                    && at < titles + TITLES => {}
+            _ => return (titles, true),
+        }
+    }
+    (titles, false)
 }
 
 /// What is found at the beginning of a file.
@@ -91,6 +121,10 @@ fn read(options: &CsvOptions, bytes: &[u8], mut at: usize, eof: bool, scratch: &
 /// Looks for the header of these columns.
 pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: bool) -> Found {
     let (mut at, mut scratch) = (0, Vec::new());
+    let by_place = column_names(columns.iter().map(|_| &b""[..]));
+    let needs_none = columns.iter().map(|column| &column.name).eq(&by_place);
+    // Each with where it begins.
+    let mut above: Vec<(Vec<Vec<u8>>, usize)> = Vec::new();
     for _ in 0..RECORDS {
         let (record, next) = match read(options, bytes, at, eof, &mut scratch) {
             Read::Record(record, next) => (record, next),
@@ -106,6 +140,14 @@ pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: b
                 Read::Incomplete => Found::Incomplete,
                 _ => Found::Header(names, next),
             };
+        }
+        if needs_none {
+            above.push((record, at));
+            let records = above.iter().map(|(record, _)| record.iter().map(Vec::as_slice));
+            let (titles, has_row) = count_titles(records, columns.len());
+            if has_row || above.len() == RECORDS || eof && next >= bytes.len() {
+                return Found::Header(by_place, above.get(titles).map_or(next, |(_, begin)| *begin));
+            }
         }
         at = next;
         if at >= bytes.len() {

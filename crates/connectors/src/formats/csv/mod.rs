@@ -17,7 +17,7 @@ mod values;
 
 pub(crate) use decode::CsvDecoder;
 pub(crate) use encode::CsvEncoder;
-pub(crate) use header::{column_names, names_columns};
+pub(crate) use header::{column_names, count_titles, names_columns};
 pub(crate) use notes::{TAIL_BYTES, notes};
 pub(crate) use records::Records;
 pub(crate) use scan::end_of_records;
@@ -51,7 +51,7 @@ pub(crate) const OPTIONS: &[Declared] = &[
         "columns-by-name",
         "false",
         "finds the columns by the names in each file's header, wherever that stands. What a file or a line lacks is NULL. Lines above the header, \
-         empty ones, one of units below it, and totals and notes at the end are no rows. For `filesystem` only; an addition to Flink",
+         empty ones, one of units below it, and totals and notes at the end are no rows. Columns called `column0`, `column1`, … need no header. For `filesystem` only; an addition to Flink",
     ),
     flag(
         "trim-blanks",
@@ -62,6 +62,11 @@ pub(crate) const OPTIONS: &[Declared] = &[
         "decimal-separator",
         "none",
         "`,` or `.`: numbers may have marks between thousands and signs of currencies, as in `1.234,50 €`; an addition to Flink",
+    ),
+    text(
+        "decimal-separator.except",
+        "none",
+        "columns whose numbers have the other one, with `;` between their names; an addition to Flink",
     ),
     text(
         "date-order",
@@ -82,6 +87,9 @@ pub(crate) const OPTIONS: &[Declared] = &[
     flag("ignore-parse-errors", "false", ""),
     flag("write-bigdecimal-in-scientific-notation", "true", ""),
 ];
+
+/// The option that names columns with the other decimal separator.
+pub(crate) const OTHER_DECIMAL: &str = "csv.decimal-separator.except";
 
 /// Flink's `csv.*` options.
 #[derive(Debug, Clone)]
@@ -104,6 +112,8 @@ pub(crate) struct CsvOptions {
     pub(crate) trims: bool,
     /// How numbers and dates are written.
     pub(crate) written: Written,
+    /// The columns that have the other decimal separator.
+    pub(crate) other_decimal: Vec<String>,
     pub(crate) charset: Charset,
     /// Of a workbook; `None`: the first one that has a table.
     pub(crate) sheet: Option<SheetName>,
@@ -131,6 +141,7 @@ impl Default for CsvOptions {
             by_name: false,
             trims: false,
             written: Written::default(),
+            other_decimal: Vec::new(),
             charset: Charset::UTF_8,
             sheet: None,
             exact: false,
@@ -141,6 +152,15 @@ impl Default for CsvOptions {
 }
 
 impl CsvOptions {
+    /// How the numbers and dates of a column are written.
+    pub(crate) fn written_in(&self, column: &str) -> Written {
+        if self.other_decimal.iter().any(|name| name == column) {
+            self.written.with_other_decimal()
+        } else {
+            self.written
+        }
+    }
+
     pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
         let disabled = options.bool("csv.disable-quote-character", false)?;
         if disabled && options.get("csv.quote-character").is_some() {
@@ -181,6 +201,12 @@ impl CsvOptions {
             by_name: is_files && options.bool("csv.columns-by-name", false)?,
             trims: options.bool("csv.trim-blanks", false)?,
             written: written(options)?,
+            other_decimal: options
+                .get(OTHER_DECIMAL)
+                .into_iter()
+                .flat_map(|names| names.split(';'))
+                .map(str::to_owned)
+                .collect(),
             charset,
             sheet,
             exact: false,

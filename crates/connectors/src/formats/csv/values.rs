@@ -13,11 +13,12 @@ use crate::text::written::{Written, is_dash, number};
 /// Appends a field's value, in whatever form the options say that it is written; false when it is not one of the column's type.
 pub(super) fn push_written(
     column: &mut Column,
+    name: &str,
     value: &[u8],
     options: &CsvOptions,
     plain: &mut Vec<u8>,
 ) -> bool {
-    let value = match (&*column, options.written) {
+    let value = match (&*column, options.written_in(name)) {
         (Column::Date(_) | Column::Timestamp { .. }, Written { dates: Some(order), .. }) => {
             return column.push_written_time(value, order, options.cuts_times || !options.exact);
         }

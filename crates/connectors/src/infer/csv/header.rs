@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::layout::filled;
-use crate::formats::csv::{Records, is_row_of_units};
+use crate::formats::csv::{Records, count_titles, is_row_of_units};
 use crate::infer::value::Seen;
 use crate::text::number::trim;
 use crate::text::written::{DateOrder, Written};
@@ -84,7 +84,8 @@ pub(super) fn find(records: &Records, rows: &Range<usize>, usual: usize) -> Opti
         }
         above.push((record, count));
     }
-    first
+    let (titles, _) = count_titles(rows.clone().map(|at| records.get(at)), usual);
+    first.filter(|at| *at >= rows.start + titles)
 }
 
 /// Whether the first of these rows says in which units the others are.

@@ -14,7 +14,7 @@ use std::path::Path;
 use super::value::{Place, Seen};
 use super::{Given, Inferred, Sample};
 use crate::filesystem::workbook::is_workbook;
-use crate::formats::csv::{CsvOptions, Records, column_names, names_columns};
+use crate::formats::csv::{CsvOptions, OTHER_DECIMAL, Records, column_names, count_titles, names_columns};
 use crate::schema::{DataType, Field};
 use crate::text::number::trim;
 use crate::text::time::TimestampFormat;
@@ -71,6 +71,14 @@ impl<'a> File<'a> {
         }
     }
 
+    /// Leaves out what stands above the rows of a file without a header.
+    fn leave_out_titles(&mut self, width: usize) {
+        let (titles, _) = count_titles(self.rows.clone().map(|at| self.records.get(at)), width);
+        self.above += titles;
+        self.rows.start += titles;
+        self.is_uneven = self.above > 0 || self.notes > 0;
+    }
+
     /// Takes the record `at` for the header. A last column without a name is one if it has values; if not, there is but a delimiter at the
     /// end of each line.
     fn set_header(&mut self, at: usize) {
@@ -96,17 +104,16 @@ impl<'a> File<'a> {
 }
 
 /// What the columns of the rows of one file have in common, by their places.
-fn seen(files: &[File<'_>], places: &[Vec<Option<usize>>], width: usize, written: Written) -> Vec<Seen> {
-    let (mut columns, mut plain) = (vec![Seen::default(); width], Vec::new());
-    let is_plain = written == Written::default();
+fn seen(files: &[File<'_>], places: &[Vec<Option<usize>>], written: &[Written]) -> Vec<Seen> {
+    let (mut columns, mut plain) = (vec![Seen::default(); written.len()], Vec::new());
     for (file, places) in files.iter().zip(places) {
         for at in file.rows.clone() {
             for (field, place) in file.records.get(at).zip(places).filter(|(field, _)| !field.is_empty()) {
                 let Some(place) = *place else { continue };
-                match is_plain {
+                match written[place] == Written::default() {
                     true => columns[place].add(field, Place::Csv),
                     false if trim(field).is_empty() => {}
-                    false => columns[place].add_written(field, written, &mut plain),
+                    false => columns[place].add_written(field, written[place], &mut plain),
                 }
             }
         }
@@ -140,6 +147,9 @@ pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) ->
         file.leave_out_notes(&options, width);
     }
     let names = names(&mut files, given)?;
+    if names.is_none() {
+        files.iter_mut().for_each(|file| file.leave_out_titles(width));
+    }
     let mut width = names.as_ref().map_or_else(|| files[0].widths().max().unwrap_or(1), Vec::len);
     if names.is_none() {
         let fields =
@@ -156,7 +166,7 @@ pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) ->
         })
         .collect();
     let column_names = names.clone().unwrap_or_else(|| column_names((0..width).map(|_| &b""[..])));
-    let plain = seen(&files, &places, width, Written::default());
+    let plain = seen(&files, &places, &vec![Written::default(); width]);
     let values = |column: usize, take: &mut dyn FnMut(&[u8]) -> bool| {
         for (file, places) in files.iter().zip(&places) {
             let own = places.iter().position(|place| *place == Some(column));
@@ -169,11 +179,15 @@ pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) ->
     let is_sheet = samples.iter().any(|sample| is_workbook(Path::new(&sample.name)));
     let mut spelling = spelling::find(&column_names, &plain, Some(delimiter).filter(|_| !is_sheet), values);
     spelling.prefer(options.written);
-    let columns = if spelling.written == Written::default() {
-        plain
+    options.written = spelling.written;
+    if given.has(OTHER_DECIMAL) {
+        spelling.remarks.retain(|remark| !remark.contains(OTHER_DECIMAL));
     } else {
-        seen(&files, &places, width, spelling.written)
-    };
+        options.other_decimal = spelling.others();
+    }
+    let written: Vec<Written> = column_names.iter().map(|name| options.written_in(name)).collect();
+    let is_plain = written.iter().all(|written| *written == Written::default());
+    let columns = if is_plain { plain } else { seen(&files, &places, &written) };
     let fields = column_names.into_iter().zip(&columns);
     let fields: Vec<Field> =
         fields.map(|(name, seen)| Field::new(name, seen.data_type(TimestampFormat::Sql))).collect();
@@ -257,11 +271,17 @@ fn told(
             "csv.ignore-first-line"
         };
         options.push((option, "true".to_owned()));
+    } else if files.iter().any(|file| file.is_uneven) {
+        options.push(("csv.columns-by-name", "true".to_owned()));
     }
     let mut details = Vec::new();
     if let Some(decimal) = spelling.written.decimal {
         options.push(("csv.decimal-separator", char::from(decimal).to_string()));
         details.push(format!("numbers as {}", if decimal == b',' { "1.234,50" } else { "1,234.50" }));
+    }
+    if !csv.other_decimal.is_empty() {
+        options.push((OTHER_DECIMAL, csv.other_decimal.join(";")));
+        details.push(format!("with the other decimal separator in {}", csv.other_decimal.join(" and ")));
     }
     if let Some(order) = spelling.written.dates {
         options.push(("csv.date-order", order.name().to_owned()));
@@ -269,12 +289,13 @@ fn told(
     }
     let lines = |count: usize| if count == 1 { "1 line".to_owned() } else { format!("{count} lines") };
     let count = |count: fn(&File<'_>) -> usize| files.iter().map(count).sum::<usize>();
+    let top = if has_header { "above the header" } else { "above the rows" };
     match (count(|file| file.above), count(|file| file.notes)) {
         (0, 0) => {}
-        (above, 0) => details.push(format!("without {} above the header", lines(above))),
+        (above, 0) => details.push(format!("without {} {top}", lines(above))),
         (0, below) => details.push(format!("without {} at the end", lines(below))),
         (above, below) => {
-            details.push(format!("without {} above the header and {below} at the end", lines(above)));
+            details.push(format!("without {} {top} and {below} at the end", lines(above)));
         }
     }
     if files.iter().any(|file| file.has_units) {

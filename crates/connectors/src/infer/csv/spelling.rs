@@ -1,10 +1,10 @@
 //! How the people who wrote a table spell its numbers and dates.
 //!
-//! One way holds for all of a table, so a column where it is clear speaks for the others. What stays ambiguous is not guessed.
+//! A column where it is clear speaks for those where it is not; one that is clearly of the other way is read in its own. What stays ambiguous is told.
 
 use std::cmp::Ordering;
 
-use crate::formats::csv::Records;
+use crate::formats::csv::{OTHER_DECIMAL, Records};
 use crate::infer::value::Seen;
 use crate::text::number::trim;
 use crate::text::written::{self, DateOrder, Written};
@@ -41,6 +41,16 @@ struct Column {
     example: Vec<u8>,
     /// The year comes first in its dates.
     begins_with_year: bool,
+    /// The fewest and the most digits behind a point, and whether one of its values ends with a zero there.
+    fractions: (usize, usize, bool),
+}
+
+impl Column {
+    /// Whether it may number the items of a list, where 1.10 follows 1.9 and is not 1.1.
+    fn may_be_outline(&self) -> bool {
+        let (fewest, most, ends_with_zero) = self.fractions;
+        ends_with_zero && fewest != most
+    }
 }
 
 /// What was found out of a table.
@@ -49,16 +59,27 @@ pub(super) struct Spelling {
     pub(super) written: Written,
     /// For a person: what could be read in another way.
     pub(super) remarks: Vec<String>,
+    /// The columns whose numbers can have only one decimal separator, and which.
+    clear: Vec<(String, u8)>,
 }
 
 impl Spelling {
+    /// The columns whose decimal separator is not the table's.
+    pub(super) fn others(&self) -> Vec<String> {
+        let others = self
+            .clear
+            .iter()
+            .filter(|(_, own)| self.written.decimal.is_some_and(|of_table| of_table != *own));
+        others.map(|(name, _)| name.clone()).collect()
+    }
+
     /// What somebody has said counts more.
     pub(super) fn prefer(&mut self, given: Written) {
         let Written { decimal, dates } = self.written;
         self.written = Written { decimal: given.decimal.or(decimal), dates: given.dates.or(dates) };
         let is_open = |remark: &String| {
             !(given.dates.is_some() && remark.contains("csv.date-order")
-                || given.decimal.is_some() && remark.contains("csv.decimal"))
+                || given.decimal.is_some() && remark.contains("'csv.decimal-separator'"))
         };
         self.remarks.retain(is_open);
     }
@@ -76,8 +97,15 @@ pub(super) fn find(
     for (at, seen) in seen.iter().enumerate().filter(|(_, seen)| seen.has_any()) {
         // A column of plain numbers speaks for the point if it has one.
         let possible = if seen.is_typed() { NUMBERS } else { NUMBERS | DATES };
-        let (mut column, mut plain) =
-            (Column { ways: possible, example: Vec::new(), begins_with_year: true }, Vec::new());
+        let (mut column, mut plain) = (
+            Column {
+                ways: possible,
+                example: Vec::new(),
+                begins_with_year: true,
+                fractions: (usize::MAX, 0, false),
+            },
+            Vec::new(),
+        );
         let mut has_mark = false;
         values(at, &mut |text| {
             let text = trim(text);
@@ -91,6 +119,11 @@ pub(super) fn find(
                 if column.example.is_empty() || column.ways & DATES != 0 && column.example.len() > text.len()
                 {
                     column.example = text.to_vec();
+                }
+                if let Some(point) = text.iter().rposition(|byte| *byte == b'.') {
+                    let (digits, (fewest, most, ends_with_zero)) = (text.len() - point - 1, column.fractions);
+                    column.fractions =
+                        (fewest.min(digits), most.max(digits), ends_with_zero || text.ends_with(b"0"));
                 }
                 column.begins_with_year &= text.iter().take(4).all(u8::is_ascii_digit);
             } else {
@@ -172,15 +205,26 @@ fn numbers(
             if is_comma { '.' } else { ',' }
         ));
     }
+    let has_comma = |column: &Column| is_unclear(column) && column.example.contains(&b',');
+    if let Some((at, column)) = numbers().find(|(_, column)| is_comma && comma > 0 && has_comma(column)) {
+        let (name, example) = (&names[*at], String::from_utf8_lossy(&column.example));
+        spelling.remarks.push(format!(
+            "{example} in `{name}` is read with a decimal comma, as in other columns: /*+ OPTIONS('{OTHER_DECIMAL}' = '{name}') */ reads the other number"
+        ));
+    }
     if !is_needed && (!is_comma || numbers().next().is_none()) {
         return;
     }
     spelling.written.decimal = Some(if is_comma { b',' } else { b'.' });
-    for (at, _) in numbers().filter(|(_, column)| column.ways & NUMBERS == other) {
-        spelling.remarks.push(format!(
-            "`{}` stays text, since the numbers of other columns have a decimal {own}",
-            names[*at]
-        ));
+    for (at, column) in numbers().filter(|(_, column)| column.ways & NUMBERS != NUMBERS) {
+        let (name, way) = (&names[*at], column.ways & NUMBERS);
+        if !(name.contains(';') || way == POINT && column.may_be_outline()) {
+            spelling.clear.push((name.clone(), if way == COMMA { b',' } else { b'.' }));
+        } else if way == other {
+            spelling.remarks.push(format!(
+                "`{name}` stays text, since the numbers of other columns have a decimal {own}: /*+ OPTIONS('{OTHER_DECIMAL}' = '{name}') */ reads it as numbers"
+            ));
+        }
     }
 }
 
