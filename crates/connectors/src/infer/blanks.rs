@@ -1,4 +1,4 @@
-//! Blanks that do not break, which come with text from web pages and look like others.
+//! Blanks that nobody sees: those around a text, and those that do not break, which come with text from web pages and look like others.
 //!
 //! They are read as they are, since a text is never changed. But whoever groups or joins by it must know why two equal names differ.
 
@@ -7,7 +7,16 @@ use super::Sample;
 /// So many characters are quoted on each side.
 const QUOTED: usize = 20;
 
-/// Tells of the first one between words. Those in numbers and before units are as they should be.
+/// Tells of a value of a column of texts, if it has blanks around it.
+pub(super) fn around(column: &str, value: &[u8]) -> Option<String> {
+    let has_some = !value.trim_ascii().is_empty() && value.trim_ascii().len() < value.len();
+    has_some.then(|| {
+        let value = crate::formats::shorten(value);
+        format!("'{value}' in `{column}` has blanks around it: /*+ OPTIONS('csv.trim-blanks' = 'true') */ leaves them out")
+    })
+}
+
+/// Tells of the first one between words that does not break. Those in numbers and before units are as they should be.
 pub(super) fn remark(samples: &[Sample]) -> Option<String> {
     let in_sample = |bytes: &[u8], blank: char| {
         let mut encoded = [0; 4];

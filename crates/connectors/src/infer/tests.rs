@@ -220,7 +220,9 @@ fn numbers_against_the_way_of_their_file_are_read_in_their_own_or_told() {
 }
 
 #[test]
-fn blanks_that_do_not_break_stay_and_are_told_between_words() {
+fn blanks_that_nobody_sees_stay_and_are_told() {
+    let (rows, remarks) = read("name;n\nUlm;1\nUlm ;2\n");
+    assert!(rows == "[Ulm, 1][Ulm , 2]" && remarks.starts_with("'Ulm ' in `name` has blanks"), "{remarks}");
     let (rows, remarks) = read("name;n\nNew\u{a0}York;1\n");
     assert!(rows == "[New\u{a0}York, 1]" && remarks.starts_with("'New York' has a blank"), "{remarks}");
     assert_eq!(read("a;b;c\n1\u{a0}234,5;5,5\u{a0}€;EUR\u{a0}5\n").1, "");

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::value::{Place, Seen};
-use super::{Given, Inferred, Sample};
+use super::{Given, Inferred, Sample, blanks};
 use crate::filesystem::workbook::is_workbook;
 use crate::formats::csv::{CsvOptions, OTHER_DECIMAL, Records, column_names, count_titles, names_columns};
 use crate::schema::{DataType, Field};
@@ -188,6 +188,14 @@ pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) ->
     let written: Vec<Written> = column_names.iter().map(|name| options.written_in(name)).collect();
     let is_plain = written.iter().all(|written| *written == Written::default());
     let columns = if is_plain { plain } else { seen(&files, &places, &written) };
+    let mut padded = None;
+    for at in (0..width).filter(|at| !options.trims && !columns[*at].is_typed()) {
+        values(at, &mut |value| {
+            padded = padded.take().or_else(|| blanks::around(&column_names[at], value));
+            padded.is_none()
+        });
+    }
+    spelling.remarks.extend(padded);
     let fields = column_names.into_iter().zip(&columns);
     let fields: Vec<Field> =
         fields.map(|(name, seen)| Field::new(name, seen.data_type(TimestampFormat::Sql))).collect();
