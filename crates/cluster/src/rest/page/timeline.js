@@ -32,7 +32,13 @@ const row = (subtask, spans, share) =>
       ),
     ),
     state(subtask.state),
-    el("small", {}, [...spans.map(lasted), subtask.attempt > 0 && `attempt ${subtask.attempt}`].filter(Boolean).join(" · ")),
+    el(
+      "small",
+      {},
+      [...spans.map(lasted), subtask.attempt > 0 && `attempt ${subtask.attempt}`]
+        .filter(Boolean)
+        .map((text, at) => [at > 0 && " · ", el("span", { class: "share" }, text)]),
+    ),
   );
 
 export const timelineTab = (job) => {
