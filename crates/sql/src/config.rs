@@ -7,7 +7,7 @@ pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 use streamkeeper_dataflow::config::{Kind, Setting, ignored, setting};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 
-use crate::udf::python::Settings;
+use crate::udf::{java, python};
 use crate::zone::Zone;
 
 /// TABLE, CHANGELOG or TABLEAU: how a SELECT is shown at a terminal.
@@ -18,6 +18,12 @@ const STATE_TTL: &str = "table.exec.state.ttl";
 const PYTHON_EXECUTABLE: &str = "python.executable";
 const PYTHON_FILES: &str = "python.files";
 const PYTHON_TIMEOUT: &str = "python.fn-execution.timeout";
+const JAVA_EXECUTABLE: &str = "java.executable";
+const JAVA_OPTIONS: &str = "java.options";
+const JAVA_FLINK_JARS: &str = "java.flink-jars";
+const JAVA_TIMEOUT: &str = "java.fn-execution.timeout";
+const JARS: &str = "pipeline.jars";
+const JOB_PARAMETERS: &str = "pipeline.global-job-parameters";
 /// Rows that are held of a query that takes rows back.
 pub const MAX_RESULT_ROWS: &str = "sql-client.execution.max-table-result.rows";
 
@@ -85,12 +91,7 @@ pub const SETTINGS: &[Setting] = &[
         "0 ms",
         "aggregations, joins and Top-N [forget keys](sql.md#state-that-ends) that are idle for this long; 0: never",
     ),
-    setting(
-        PYTHON_EXECUTABLE,
-        Kind::Text,
-        "python3",
-        "runs [functions of Python](sql.md#user-defined-functions)",
-    ),
+    setting(PYTHON_EXECUTABLE, Kind::Text, "python3", "runs [functions of Python](functions.md#python)"),
     setting(
         PYTHON_FILES,
         Kind::Text,
@@ -98,6 +99,19 @@ pub const SETTINGS: &[Setting] = &[
         "where their modules are: files, directories and archives, separated by commas",
     ),
     setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "how long such a function may take for a batch"),
+    setting(JAVA_EXECUTABLE, Kind::Text, "", "runs [functions of Java](functions.md#java)")
+        .otherwise("that of `JAVA_HOME`, or `java`"),
+    setting(
+        JAVA_OPTIONS,
+        Kind::Text,
+        "",
+        "for the JVM, separated by blanks: `-Xmx2g` gives it more than 512 MB",
+    ),
+    setting(JAVA_FLINK_JARS, Kind::Text, "", "a directory with Flink's jars, which such functions need")
+        .otherwise("`FLINK_HOME`, or Maven's cache"),
+    setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "how long such a function may take for a batch"),
+    setting(JARS, Kind::Text, "", "jars with functions, as by `ADD JAR`, separated by `;`"),
+    setting(JOB_PARAMETERS, Kind::Text, "", "what `getJobParameter` gives them: `key:value,key:'a,b'`"),
     // Rows come in batches anyway, and each changes its result.
     ignored("table.exec.mini-batch.enabled"),
     ignored("table.exec.mini-batch.allow-latency"),
@@ -138,7 +152,7 @@ pub fn state_ttl(config: &Config) -> Duration {
 
 /// How Python functions run. Modules are looked for in `base_dir`, and where `python.files` says: in directories and archives, and beside
 /// files of Python.
-pub(crate) fn python(config: &Config, base_dir: &Path) -> Settings {
+pub(crate) fn python(config: &Config, base_dir: &Path) -> python::Settings {
     let files = config.get(PYTHON_FILES).unwrap_or_default().split(',').map(str::trim);
     let place = |file: &str| {
         let path = base_dir.join(file.strip_prefix("file://").unwrap_or(file));
@@ -149,11 +163,45 @@ pub(crate) fn python(config: &Config, base_dir: &Path) -> Settings {
     };
     let paths = files.filter(|file| !file.is_empty()).map(place).chain([base_dir.to_owned()]);
     let here = |path: PathBuf| if path.as_os_str().is_empty() { PathBuf::from(".") } else { path };
-    Settings {
+    python::Settings {
         executable: config.get(PYTHON_EXECUTABLE).unwrap_or("python3").to_owned(),
         paths: paths.map(here).collect(),
         timeout: config.duration(PYTHON_TIMEOUT).max(Duration::from_millis(1)),
     }
+}
+
+/// How functions of Java run; paths may be relative to `base_dir`.
+pub(crate) fn java(config: &Config, base_dir: &Path) -> java::Settings {
+    let text = |key| config.get(key).filter(|text| !text.is_empty());
+    let path = |file: &str| {
+        base_dir.join(file.strip_prefix("file://").or(file.strip_prefix("file:")).unwrap_or(file))
+    };
+    let jars = separated(text(JARS).unwrap_or_default(), ';');
+    let parameters = separated(text(JOB_PARAMETERS).unwrap_or_default(), ',');
+    let pairs = parameters.iter().filter_map(|pair| pair.split_once(':'));
+    java::Settings {
+        executable: text(JAVA_EXECUTABLE).map(str::to_owned),
+        options: text(JAVA_OPTIONS).unwrap_or_default().split_whitespace().map(str::to_owned).collect(),
+        flink_jars: text(JAVA_FLINK_JARS).map(path),
+        jars: jars.iter().map(|jar| path(jar).to_string_lossy().into_owned()).collect(),
+        parameters: pairs.flat_map(|(key, value)| [key, value].map(|part| part.trim().to_owned())).collect(),
+        timeout: config.duration(JAVA_TIMEOUT).max(Duration::from_millis(1)),
+    }
+}
+
+/// The parts of a list. Quotes keep the separator in a part, and go.
+fn separated(list: &str, separator: char) -> Vec<String> {
+    let (mut parts, mut part, mut quote) = (Vec::new(), String::new(), None);
+    for c in list.chars() {
+        match quote {
+            None if c == separator => parts.push(std::mem::take(&mut part)),
+            None if c == '\'' || c == '"' => quote = Some(c),
+            Some(open) if c == open => quote = None,
+            _ => part.push(c),
+        }
+    }
+    parts.push(part);
+    parts.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
 }
 
 /// `table.exec.source.idle-timeout`; `None` when it is 0.
@@ -173,6 +221,13 @@ pub fn drops_null_for_not_null(config: &Config) -> bool {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn parameters_of_a_job_may_be_in_quotes() {
+        let mut config = super::new();
+        config.set(super::JOB_PARAMETERS, "a: 1, url:'http://h:1/x,y',").expect("valid");
+        assert_eq!(super::java(&config, "".as_ref()).parameters, ["a", "1", "url", "http://h:1/x,y"]);
+    }
+
     #[test]
     fn keys_of_sql_are_checked_and_take_part() {
         let mut config = super::new();

@@ -388,7 +388,8 @@ pub(crate) fn function(input: &[Column], call: &AggregateCall) -> String {
     let args = if call.args.is_empty() { "*".to_owned() } else { at(input, &call.args) };
     let distinct = if call.distinct { "DISTINCT " } else { "" };
     let filter = call.filter.map_or(String::new(), |f| format!(" FILTER {}", input[f].name));
-    format!("{}({distinct}{args}){filter}", call.function.sql_name())
+    let name = call.of_user.as_ref().map_or(call.function.sql_name(), |function| &function.name);
+    format!("{name}({distinct}{args}){filter}")
 }
 
 fn sort(input: &[Column], order: &[SortKey]) -> String {

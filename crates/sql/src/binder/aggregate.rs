@@ -70,6 +70,7 @@ impl BoundAggregate {
             data_type: self.data_type.clone(),
             name,
             origin: String::new(),
+            of_user: None,
         }
     }
 }

@@ -117,6 +117,7 @@ fn in_both([left, right]: [Plan; 2], wanted: bool, all: bool, span: Span) -> Res
         data_type: if all { DataType::from(TypeKind::BigInt).not_null() } else { int.clone() },
         name: union.schema[at].name.clone(),
         origin: String::new(),
+        of_user: None,
     };
     let calls = vec![mark(width), mark(width + 1)];
     let mut schema: Schema = union.schema[..width].iter().map(|c| c.clone().grouped()).collect();

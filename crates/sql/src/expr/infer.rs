@@ -38,6 +38,14 @@ pub enum FunctionError {
         /// The types, separated by commas.
         types: String,
     },
+    /// A user's function does not take its arguments.
+    #[error("function `{function}`: {reason}")]
+    OfUser {
+        /// Which function.
+        function: String,
+        /// In its own words.
+        reason: String,
+    },
     /// It tells the window of a group, and there is none.
     #[error("There is no window to tell of: GROUP BY has none with the same arguments")]
     NoWindow,

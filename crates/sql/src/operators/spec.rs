@@ -6,6 +6,7 @@ use streamkeeper_connectors::schema::{DataType, Field};
 use std::sync::Arc;
 
 use crate::expr::{EvalContext, ExprRef, ScalarExpr};
+use crate::udf::UserFunction;
 
 /// How a row's windows follow from its event time. All sizes in milliseconds; windows are `[start, end)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,6 +169,17 @@ pub struct AggregateCall {
     pub name: String,
     /// Stands for the function and what its arguments are computed from, so that its state is found again; empty: nobody says.
     pub origin: String,
+    /// With ARRAY_AGG: the user's function that takes the values one by one, and whose result is given in their place.
+    pub of_user: Option<Arc<UserFunction>>,
+}
+
+impl AggregateCall {
+    /// What is computed, whatever it is called, and what the state of a user's function is.
+    pub(crate) fn identity(&self) -> String {
+        let Some(function) = &self.of_user else { return self.function.sql_name().to_owned() };
+        let layout = function.evaluation.accumulation().map(|accumulation| accumulation.layout());
+        format!("{} {}", function.identity, layout.unwrap_or_default())
+    }
 }
 
 /// Window aggregation by key and window. Output: the keys, the aggregates, the properties.

@@ -1,6 +1,7 @@
 //! Rewrites of the logical plan, each of which keeps its meaning: filters go down ([`filters`]), window functions melt
-//! into window aggregations ([`windows`]), and only columns that are needed flow ([`columns`]).
+//! into window aggregations ([`windows`]), functions of users get [`accumulators`], and only columns that are needed flow ([`columns`]).
 
+mod accumulators;
 mod columns;
 mod filters;
 mod windows;
@@ -11,7 +12,7 @@ use crate::plan::{Node, Plan, Schema};
 /// The optimized plan; it gives the same columns.
 pub(crate) fn optimize(plan: Plan) -> Plan {
     let plan = filters::push_down(plan, Vec::new());
-    let plan = windows::fuse(plan);
+    let plan = accumulators::accumulate(windows::fuse(plan));
     let all: Vec<usize> = (0..plan.schema.len()).collect();
     columns::prune(plan, &all)
 }

@@ -144,7 +144,7 @@ fn aggregates(calls: &[AggregateCall]) -> String {
         let distinct = if call.distinct { "distinct " } else { "" };
         let filter = call.filter.map_or(String::new(), |column| format!(" filter {column}"));
         let args = list(call.args.iter().zip(&call.arg_types).map(|(arg, kind)| format!("{arg} {kind}")));
-        format!("{}({distinct}{args}){filter}:{}", call.function.sql_name(), call.data_type)
+        format!("{}({distinct}{args}){filter}:{}", call.identity(), call.data_type)
     }))
 }
 

@@ -221,7 +221,7 @@ fn aggregates(columns: &[String], calls: &[AggregateCall]) -> String {
         let args =
             list(args.map(|(arg, kind)| format!("{} {}", columns[*arg], kind.clone().with_nullable(true))));
         let result = call.data_type.clone().with_nullable(true);
-        format!("{}({distinct}{args}){filter}:{result}", call.function.sql_name())
+        format!("{}({distinct}{args}){filter}:{result}", call.identity())
     }))
 }
 

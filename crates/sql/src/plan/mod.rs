@@ -388,6 +388,7 @@ pub(crate) fn number_call(function: AggregateFunction) -> AggregateCall {
         data_type: DataType::from(TypeKind::BigInt).not_null(),
         name: "$row_number".to_owned(),
         origin: String::new(),
+        of_user: None,
     }
 }
 

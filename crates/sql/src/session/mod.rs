@@ -54,9 +54,10 @@ use crate::plan::batch::finalize;
 use crate::plan::table::{Table, TableColumn};
 use crate::plan::{Plan, fields};
 use crate::planning::bounded;
-use crate::udf::UserFunctions;
 use crate::udf::closure::ScalarFunction;
+use crate::udf::java::Java;
 use crate::udf::python::Python;
+use crate::udf::{Languages, UserFunctions};
 
 /// What came of a statement.
 #[derive(Debug)]
@@ -137,8 +138,8 @@ pub struct Session {
     open_set: Option<Vec<Insert>>,
     found: Mutex<Found>,
     functions: UserFunctions,
-    /// The Python of the statement before: its workers go on while the configuration is the same.
-    python: Mutex<Arc<Python>>,
+    /// Those of the statement before: their workers go on while the configuration is the same.
+    languages: Mutex<Languages>,
     /// What relative paths are relative to.
     base_dir: PathBuf,
     /// Where the script is: modules of Python stand beside it.
@@ -175,7 +176,7 @@ impl Session {
             open_set: None,
             found: Mutex::default(),
             functions: UserFunctions::default(),
-            python: Mutex::default(),
+            languages: Mutex::default(),
             base_dir: PathBuf::new(),
             script_dir: None,
             collect: None,
@@ -304,8 +305,18 @@ impl Session {
                 database.options.clone_from(options);
                 self.catalog.create_database(name, *if_not_exists, database).and_then(|()| done())
             }
-            Statement::CreateFunction(create) => self.functions.create(create).and_then(|()| done()),
-            Statement::AlterFunction(alter) => self.functions.alter(alter).and_then(|()| done()),
+            Statement::CreateFunction(create) => {
+                self.functions.create(create, &self.base_dir).and_then(|()| done())
+            }
+            Statement::AlterFunction(alter) => {
+                self.functions.alter(alter, &self.base_dir).and_then(|()| done())
+            }
+            Statement::AddJar(jar) => self.functions.add_jar(jar, &self.base_dir).and_then(|()| done()),
+            Statement::RemoveJar(jar) => self.functions.remove_jar(jar, &self.base_dir).and_then(|()| done()),
+            Statement::Show(show) if show.kind == ShowKind::Jars => Ok(show::table(
+                &["jars"],
+                self.functions.jars().iter().map(|jar| vec![jar.clone()]).collect(),
+            )),
             Statement::Drop(drop) if drop.kind == DropKind::Function => {
                 self.functions.drop(drop).and_then(|()| done())
             }
@@ -382,19 +393,23 @@ impl Session {
 
     fn context(&self) -> EvalContext {
         let streaming = !config::is_batch(&self.config);
-        let functions = self.functions.with_python(self.python());
+        let functions = self.functions.running_in(self.languages());
         let database = self.catalog.current_database().to_owned();
         EvalContext { streaming, functions, database, ..EvalContext::new(config::time_zone(&self.config)) }
     }
 
-    fn python(&self) -> Arc<Python> {
-        let mut settings = config::python(&self.config, &self.base_dir);
-        settings.paths.extend(self.script_dir.clone());
-        let mut python = self.python.lock().unwrap_or_else(PoisonError::into_inner);
-        if python.settings != settings {
-            *python = Arc::new(Python::new(settings));
+    fn languages(&self) -> Languages {
+        let mut python = config::python(&self.config, &self.base_dir);
+        python.paths.extend(self.script_dir.clone());
+        let java = config::java(&self.config, &self.base_dir);
+        let mut languages = self.languages.lock().unwrap_or_else(PoisonError::into_inner);
+        if languages.python.settings != python {
+            languages.python = Arc::new(Python::new(python));
         }
-        Arc::clone(&python)
+        if languages.java.settings != java {
+            languages.java = Arc::new(Java::new(java));
+        }
+        languages.clone()
     }
 
     /// Registers a closure as a function that statements can call; a built-in one of that name comes first.
@@ -640,8 +655,6 @@ fn unsupported(statement: &Statement) -> SqlError {
         Statement::AlterMaterializedTable { name, .. } => ("ALTER MATERIALIZED TABLE", name.span()),
         Statement::UseModules(names) => ("USE MODULES", names.first().map_or(Span::empty(), |n| n.span)),
         Statement::Describe { name, .. } => ("DESCRIBE of anything but a table or function", name.span()),
-        Statement::AddJar(_) => ("ADD JAR", Span::empty()),
-        Statement::RemoveJar(_) => ("REMOVE JAR", Span::empty()),
         Statement::LoadModule { name, .. } => ("LOAD MODULE", name.span),
         Statement::UnloadModule(name) => ("UNLOAD MODULE", name.span),
         Statement::Analyze { table, .. } => ("ANALYZE TABLE", table.span()),

@@ -66,7 +66,6 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
         ShowKind::FullModules => {
             Ok(table(&["module name", "used"], vec![vec!["core".to_owned(), "TRUE".to_owned()]]))
         }
-        ShowKind::Jars => list("jars", Vec::new()),
         ShowKind::CreateTable | ShowKind::CreateView => {
             let Some(name) = &show.name else { return Err(unsupported(show)) };
             let (path, object) = catalog.resolve(name)?;

@@ -9,7 +9,7 @@ use arrow::buffer::NullBuffer;
 use streamkeeper_connectors::record::{ConnectorError, FieldValue};
 use streamkeeper_connectors::schema::DataType;
 
-use super::{Evaluate, Shape, UserFunction};
+use super::{Evaluate, Shape, Signature, UserFunction};
 use crate::expr::EvalError;
 
 /// A closure whose arguments and result are values of SQL: what a field of a record can be.
@@ -91,8 +91,7 @@ pub(super) fn function<Args: 'static, F: ScalarFunction<Args>>(name: &str, closu
         identity: format!("rust:{name}"),
         shape: Shape::Scalar,
         deterministic: true,
-        args: Some(F::args()),
-        result: F::result(),
+        signature: Some(Signature { args: Some(F::args()), result: F::result() }),
         evaluation: Box::new(Closure(closure, PhantomData)),
     }
 }

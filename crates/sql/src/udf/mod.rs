@@ -1,30 +1,30 @@
 //! User-defined functions: what a program or CREATE FUNCTION adds to the built-in ones.
 //!
-//! - [`UserFunctions`]: those of a session, by name; [`UserFunction`]: one of them, whose types are known
+//! - [`UserFunctions`]: those of a session, by name; [`UserFunction`]: one of them
 //! - [`closure`]: Rust closures as functions
-//! - `python`: functions of Python modules, which run in processes of their own
+//! - `python`, `java`: functions of these languages, which run in processes of their own: `worker`
+//! - `named`: what CREATE FUNCTION and ADD JAR make
 //!
 //! A table function is one that gives an array of rows, which FROM takes apart. An aggregate function is one that takes an array of
-//! rows: the binder writes `f(x)` as `f(ARRAY_AGG(ROW(x)))`.
+//! rows: the binder writes `f(x)` as `f(ARRAY_AGG(ROW(x)))`. It may have accumulators as well (`Accumulate`).
 
 pub mod closure;
+pub(crate) mod java;
+mod named;
 pub(crate) mod python;
+mod worker;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use arrow::array::ArrayRef;
-use sqlparser::ast::{ObjectName, Spanned};
-use streamkeeper_connectors::schema::DataType;
+use sqlparser::ast::Spanned;
+use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 
-use self::closure::ScalarFunction;
-use self::python::Python;
-use crate::error::SqlError;
-use crate::expr::functions::lookup;
+pub(crate) use self::named::Languages;
+pub use self::named::UserFunctions;
 use crate::expr::{EvalError, FunctionError, ScalarExpr, cast, common_type};
-use crate::operators::aggregate::table::aggregate;
-use crate::parser::{CreateFunction, Drop};
+use crate::parser::{data_type, parse_expression};
 
 /// What a function is called for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +41,49 @@ pub(crate) enum Shape {
 pub(crate) trait Evaluate: Send + Sync {
     /// The result for each row, of the type `result`. Each argument has as many rows.
     fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType) -> Result<ArrayRef, EvalError>;
+
+    /// Of a function without a [`Signature`]: that for these arguments, and the evaluation of them.
+    fn for_arguments(&self, _args: &[ScalarExpr]) -> Result<(Signature, Box<dyn Evaluate>), String> {
+        Err("its types are not known".to_owned())
+    }
+
+    /// Of an aggregate function that need not see a whole group at once.
+    fn accumulation(&self) -> Option<&dyn Accumulate> {
+        None
+    }
+}
+
+/// An aggregate function with accumulators. Whoever calls it keeps them, as a column of bytes; NULL is a new one.
+pub(crate) trait Accumulate {
+    /// Whether it can take rows back.
+    fn retracts(&self) -> bool;
+
+    /// What the bytes of an accumulator mean.
+    fn layout(&self) -> &str;
+
+    /// The accumulators after the rows, and the value after each row.
+    fn change(&self, accumulators: ArrayRef, rows: Rows<'_>) -> Result<[ArrayRef; 2], EvalError>;
+
+    /// The value of each.
+    fn values(&self, accumulators: ArrayRef) -> Result<ArrayRef, EvalError>;
+}
+
+/// Rows for accumulators.
+#[derive(Clone, Copy)]
+pub(crate) struct Rows<'a> {
+    /// A ROW of the arguments.
+    pub(crate) args: &'a ArrayRef,
+    /// Of each row: for which accumulator it is, and whether it is added (1), taken back (-1) or neither.
+    pub(crate) steps: &'a [(u32, i8)],
+    /// Otherwise no values are computed.
+    pub(crate) gives_values: bool,
+}
+
+/// The types of a function.
+pub(crate) struct Signature {
+    /// What it takes; `None`: it takes what comes. A NULL for one that is NOT NULL gives NULL.
+    pub(crate) args: Option<Vec<DataType>>,
+    pub(crate) result: DataType,
 }
 
 /// One function of a user.
@@ -51,9 +94,8 @@ pub struct UserFunction {
     pub(crate) identity: String,
     pub(crate) shape: Shape,
     pub(crate) deterministic: bool,
-    /// What it takes; `None`: it takes what comes. A NULL for one that is NOT NULL gives NULL.
-    pub(crate) args: Option<Vec<DataType>>,
-    pub(crate) result: DataType,
+    /// `None`: it depends on the arguments.
+    pub(crate) signature: Option<Signature>,
     pub(crate) evaluation: Box<dyn Evaluate>,
 }
 
@@ -69,12 +111,15 @@ impl PartialEq for UserFunction {
     }
 }
 
+impl Eq for UserFunction {}
+
 impl UserFunction {
     /// The call of these arguments.
     pub(crate) fn call(self: Arc<Self>, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
-        let mut data_type = self.result.clone();
+        let Some(signature) = &self.signature else { return self.inferred(args) };
+        let mut data_type = signature.result.clone();
         let mut given = args;
-        if let Some(wanted) = &self.args {
+        if let Some(wanted) = &signature.args {
             if wanted.len() != given.len() {
                 let (expected, got) = (wanted.len().to_string(), given.len());
                 return Err(FunctionError::Arguments { function: self.name.clone(), expected, got });
@@ -88,6 +133,24 @@ impl UserFunction {
                 coerced.collect::<Option<Result<_, _>>>().ok_or_else(|| self.refused(&types, wanted))??;
         }
         Ok(ScalarExpr::User { function: self, args: given, data_type })
+    }
+
+    /// The call of a function that says itself which of the arguments it takes, and as what.
+    fn inferred(&self, args: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
+        let refused = |reason| FunctionError::OfUser { function: self.name.clone(), reason };
+        let (signature, evaluation) = self.evaluation.for_arguments(&args).map_err(refused)?;
+        let converted = |(arg, wanted): (ScalarExpr, &DataType)| {
+            if arg.data_type().to_arrow().equals_datatype(&wanted.to_arrow()) {
+                return Ok(arg);
+            }
+            let nullable = arg.data_type().nullable;
+            cast(arg, wanted.clone().with_nullable(nullable), false)
+        };
+        let args = args.into_iter().zip(signature.args.iter().flatten()).map(converted);
+        let (args, data_type) = (args.collect::<Result<_, _>>()?, signature.result.clone());
+        let (name, identity) = (self.name.clone(), self.identity.clone());
+        let function = Self { name, identity, signature: Some(signature), evaluation, ..*self };
+        Ok(ScalarExpr::User { function: Arc::new(function), args, data_type })
     }
 
     fn refused(&self, types: &[DataType], wanted: &[DataType]) -> FunctionError {
@@ -108,162 +171,51 @@ fn coerced(arg: ScalarExpr, wanted: &DataType) -> Option<Result<ScalarExpr, Func
     (common.to_arrow() == wanted.to_arrow()).then(|| cast(arg, wanted.clone(), false))
 }
 
-/// The functions of a session, by name. A copy is cheap.
-#[derive(Debug, Clone, Default)]
-pub struct UserFunctions {
-    named: Arc<BTreeMap<String, Named>>,
-    python: Arc<Python>,
+/// The type of a row of the group that an aggregate function takes.
+pub(crate) fn row_of_group(group: &DataType) -> Option<&DataType> {
+    if let TypeKind::Array(row) = &group.kind { Some(row) } else { None }
 }
 
-#[derive(Debug, Clone)]
-struct Named {
-    /// It comes before a built-in function of that name.
-    system: bool,
-    source: Source,
+/// Its arguments.
+fn fields_of_group(group: &DataType) -> Option<&[Field]> {
+    if let TypeKind::Row(fields) = &row_of_group(group)?.kind { Some(fields) } else { None }
 }
 
-#[derive(Debug, Clone)]
-enum Source {
-    Program(Arc<UserFunction>),
-    Python(CreateFunction),
+/// A type as it is written in SQL.
+fn type_of(text: &str) -> Result<DataType, String> {
+    let wrong = |reason: String| format!("'{text}' is no type of SQL: {reason}");
+    let (bare, not_null) = match text.trim().strip_suffix("NOT NULL") {
+        Some(bare) => (bare, true),
+        None => (text, false),
+    };
+    let expression = parse_expression(&format!("CAST(NULL AS {bare})")).map_err(|e| wrong(e.message))?;
+    let sqlparser::ast::Expr::Cast { data_type: parsed, .. } = &expression else {
+        return Err(wrong(format!("it ends at {}", expression.span().end)));
+    };
+    let data_type = data_type(parsed).map_err(|e| wrong(e.message))?;
+    if data_type.kind == TypeKind::Null {
+        return Err(wrong("it has no values".to_owned()));
+    }
+    Ok(if not_null { data_type.not_null() } else { data_type })
 }
 
-impl UserFunctions {
-    /// The same, with Python functions that run in `python`.
-    pub(crate) fn with_python(&self, python: Arc<Python>) -> Self {
-        Self { named: Arc::clone(&self.named), python }
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Adds a function of a program.
-    pub(crate) fn add<Args: 'static>(
-        &mut self,
-        name: &str,
-        function: impl ScalarFunction<Args>,
-    ) -> Result<(), SqlError> {
-        let name = name.to_lowercase();
-        let source = Source::Program(Arc::new(closure::function(&name, function)));
-        self.put(name, Named { system: false, source }, false)
-    }
-
-    /// CREATE FUNCTION.
-    pub(crate) fn create(&mut self, create: &CreateFunction) -> Result<(), SqlError> {
-        let span = create.name.span();
-        if create.language.as_deref() != Some("PYTHON") {
-            let language = create.language.as_deref().unwrap_or("JAVA");
-            let message = format!(
-                "no function of {language} can run here: write it in Python, LANGUAGE PYTHON, or have a program register a closure of Rust"
-            );
-            return Err(SqlError::validation(message, span));
+    #[test]
+    fn types_are_read_as_sql_writes_them() {
+        for text in [
+            "BIGINT",
+            "DECIMAL(10, 2) NOT NULL",
+            "ARRAY<ROW<`f0` STRING, `f1` INT>>",
+            "MAP<STRING, TIMESTAMP_LTZ(3)>",
+            "ARRAY<INT NOT NULL>",
+        ] {
+            assert_eq!(type_of(text).map(|data_type| data_type.to_string()).as_deref(), Ok(text));
         }
-        if !create.jars.is_empty() || !create.options.is_empty() {
-            let what = "USING and WITH of a Python function (SET 'python.files' says where its module is)";
-            return Err(SqlError::unsupported(what, span));
-        }
-        let named = Named { system: create.system, source: Source::Python(create.clone()) };
-        self.put(last(&create.name), named, create.if_condition).map_err(|error| error.at(span))
-    }
-
-    fn put(&mut self, name: String, function: Named, if_not_exists: bool) -> Result<(), SqlError> {
-        if self.named.contains_key(&name) {
-            let refused = SqlError::catalog(format!("function `{name}` exists already"));
-            return if if_not_exists { Ok(()) } else { Err(refused) };
-        }
-        Arc::make_mut(&mut self.named).insert(name, function);
-        Ok(())
-    }
-
-    /// ALTER FUNCTION: another one under the same name.
-    pub(crate) fn alter(&mut self, alter: &CreateFunction) -> Result<(), SqlError> {
-        let Some(before) = Arc::make_mut(&mut self.named).remove(&last(&alter.name)) else {
-            return if alter.if_condition { Ok(()) } else { Err(missing(&alter.name)) };
-        };
-        let altered = self.create(alter);
-        if altered.is_err() {
-            Arc::make_mut(&mut self.named).insert(last(&alter.name), before);
-        }
-        altered
-    }
-
-    /// DROP FUNCTION.
-    pub(crate) fn drop(&mut self, drop: &Drop) -> Result<(), SqlError> {
-        match Arc::make_mut(&mut self.named).remove(&last(&drop.name)) {
-            None if !drop.if_exists => Err(missing(&drop.name)),
-            _ => Ok(()),
+        for text in ["", "NUMBER", "INT) + (1", "NULL"] {
+            assert!(type_of(text).is_err(), "{text}");
         }
     }
-
-    /// The names, in order.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
-        self.named.keys()
-    }
-
-    /// The statements that make the functions which were called so far.
-    pub(crate) fn statements(&self) -> impl Iterator<Item = String> {
-        self.named.values().filter_map(|named| match &named.source {
-            Source::Python(create) if self.python.knows(&create.class_name) => {
-                let create = CreateFunction { if_condition: true, ..create.clone() };
-                Some(create.create_text())
-            }
-            _ => None,
-        })
-    }
-
-    /// The function that a call means, unless that is a built-in one.
-    pub(crate) fn find(&self, name: &ObjectName) -> Result<Option<Arc<UserFunction>>, SqlError> {
-        if self.named.is_empty() {
-            return Ok(None);
-        }
-        let last = last(name);
-        let built_in = || {
-            let name = last.to_uppercase();
-            lookup(&name).is_some() || aggregate(&name).is_some()
-        };
-        match self.named.get(&last) {
-            Some(named) if !named.system && name.0.len() == 1 && built_in() => Ok(None),
-            _ => self.find_own(name),
-        }
-    }
-
-    /// The function of that name, also where a built-in one has it.
-    pub(crate) fn find_own(&self, name: &ObjectName) -> Result<Option<Arc<UserFunction>>, SqlError> {
-        let last = last(name);
-        let Some(named) = self.named.get(&last) else { return Ok(None) };
-        match &named.source {
-            Source::Program(function) => Ok(Some(Arc::clone(function))),
-            Source::Python(create) => {
-                let function = self.python.function(&last, &create.class_name);
-                function
-                    .map(|function| Some(Arc::new(function)))
-                    .map_err(|error| SqlError::validation(format!("function `{last}`: {error}"), name.span()))
-            }
-        }
-    }
-
-    /// What is known of a function, for people: names and values. `None`: there is none of that name.
-    pub(crate) fn describe(&self, name: &ObjectName) -> Option<Vec<(&'static str, String)>> {
-        let (system, class, language) = match self.named.get(&last(name))? {
-            Named { system, source: Source::Python(create) } => {
-                (*system, create.class_name.clone(), "PYTHON")
-            }
-            Named { system, source: Source::Program(function) } => {
-                (*system, function.identity.clone(), "RUST")
-            }
-        };
-        Some(vec![
-            ("is system function", system.to_string()),
-            ("is temporary", "true".to_owned()),
-            ("class name", class),
-            ("function language", language.to_owned()),
-        ])
-    }
-}
-
-/// Functions are of the session, whichever database their name has.
-fn last(name: &ObjectName) -> String {
-    let ident = name.0.last().and_then(|part| part.as_ident());
-    ident.map_or_else(|| name.to_string(), |ident| ident.value.clone()).to_lowercase()
-}
-
-fn missing(name: &ObjectName) -> SqlError {
-    SqlError::catalog(format!("function `{name}` does not exist")).at(name.span())
 }

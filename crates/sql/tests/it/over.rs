@@ -26,6 +26,7 @@ fn call(function: AggregateFunction, args: &[usize]) -> AggregateCall {
         filter: None,
         name: function.sql_name().to_owned(),
         origin: String::new(),
+        of_user: None,
     }
 }
 

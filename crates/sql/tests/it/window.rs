@@ -41,6 +41,7 @@ pub(crate) fn call(
         data_type,
         name: function.sql_name().to_lowercase(),
         origin: String::new(),
+        of_user: None,
     }
 }
 

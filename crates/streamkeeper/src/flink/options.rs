@@ -109,7 +109,7 @@ fn regular(pattern: &str) -> String {
 /// What becomes of a configuration key.
 pub(super) fn key(key: &str, value: &str, directory: &Path) -> Fate {
     let change = |whole: String| if whole == value { Fate::Kept } else { Fate::Changed(whole) };
-    if key.starts_with("streamkeeper.") || ADDED_KEYS.contains(&key) {
+    if key.starts_with("streamkeeper.") || key.starts_with("java.") || ADDED_KEYS.contains(&key) {
         Fate::Dropped
     } else if DIRECTORIES.contains(&key) && !value.contains("://") && !value.starts_with("file:") {
         change(format!("file://{}", absolute(value, directory)))

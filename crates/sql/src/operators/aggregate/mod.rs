@@ -1,7 +1,7 @@
 //! Aggregate functions on columns: one accumulator per call holds the state of all groups, and takes whole batches.
 //!
 //! - [`table`]: the functions, a row each; [`types`]: which type a result has
-//! - [`sum`], [`extreme`], [`ordered`], [`counted`], [`variance`], [`percentile`], [`bitmap`]: what computes them
+//! - [`sum`], [`extreme`], [`ordered`], [`counted`], [`variance`], [`percentile`], [`bitmap`]: what computes them; [`of_user`]: those of users
 //! - [`distinct`]: the values that DISTINCT has seen, before any of them; [`owned`]: those of a group
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows that a call takes
 //! - [`layout`]: their state in a checkpoint, also of one that had other calls
@@ -15,6 +15,7 @@ mod distinct;
 mod extreme;
 mod lag;
 mod layout;
+mod of_user;
 mod ordered;
 mod owned;
 mod percentile;

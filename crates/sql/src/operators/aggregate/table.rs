@@ -216,6 +216,9 @@ pub(crate) fn aggregate(name: &str) -> Option<&'static Aggregate> {
 
 /// The accumulator of a call, without what DISTINCT puts before it.
 pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
+    if let Some(function) = &call.of_user {
+        return Ok(Box::new(super::of_user::OfUser::new(function.clone(), call.data_type.to_arrow())));
+    }
     let arguments = call.arg_types.iter().map(DataType::to_arrow).collect();
     let new = New { function: call.function, arguments, result: call.data_type.to_arrow(), retract };
     (call.function.row().accumulator)(&new)

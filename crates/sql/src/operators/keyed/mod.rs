@@ -524,6 +524,7 @@ mod tests {
             data_type: function.return_type(&[], false).unwrap(),
             name: "n".into(),
             origin: String::new(),
+            of_user: None,
         };
         let spec = GroupAggregateSpec {
             input: input.clone(),

@@ -1,27 +1,27 @@
-//! Functions of Python modules.
-//!
-//! They run in worker processes, each of which serves one thread at a time and gets whole batches. Invariant: whatever becomes of a worker,
-//! the call that it was busy with fails, with the function's own traceback where there is one, and nothing else does.
-
-mod worker;
+//! Functions of Python modules, in [workers](super::worker) that run `worker.py`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arrow::array::{Array, ArrayRef, RecordBatch, new_null_array};
 use arrow::buffer::Buffer;
 use arrow::datatypes::{Field, Schema};
-use sqlparser::ast::Spanned;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_connectors::schema::DataType;
 use streamkeeper_dataflow::arrow_codec::ArrowCodec;
 use streamkeeper_dataflow::batch::BatchCodec;
 
-use self::worker::{Failure, Worker};
-use super::{Evaluate, Shape, UserFunction};
+use super::worker::{Language, Purpose, Worker, Workers, length, locked};
+use super::{Evaluate, Shape, Signature, UserFunction, type_of};
 use crate::expr::EvalError;
-use crate::parser::{data_type, parse_expression};
+
+const PYTHON: Language = Language { name: "Python", timeout_key: "python.fn-execution.timeout" };
+const PROGRAM: &str = include_str!("worker.py");
+/// Reads the program from the socket, and runs it.
+const LOADER: &str = "import os, socket, sys; stream = socket.socket(fileno=os.dup(0)).makefile('rwb'); paths = sys.argv[1:]; \
+                      exec(compile(stream.read(int.from_bytes(stream.read(4), 'big')), '<streamkeeper>', 'exec'))";
 
 /// How Python is started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,8 +44,7 @@ impl Default for Settings {
 #[derive(Debug, Default)]
 pub(crate) struct Python {
     pub(crate) settings: Settings,
-    /// Workers that nobody needs at the moment: as many as there were threads that called at once.
-    idle: Mutex<Vec<Worker>>,
+    workers: Workers,
     known: Mutex<BTreeMap<String, Description>>,
 }
 
@@ -74,7 +73,8 @@ impl Python {
         let description = match known {
             Some(description) => description,
             None => {
-                let answer = self.ask(b'L', &[target.as_bytes()]).map_err(|error| error.0)?;
+                let answer =
+                    self.ask((Purpose::Planning, b'L'), &[target.as_bytes()]).map_err(|error| error.0)?;
                 let text = String::from_utf8_lossy(&answer).into_owned();
                 let description = described(&text)?;
                 locked(&self.known).insert(target.to_owned(), description.clone());
@@ -90,8 +90,7 @@ impl Python {
             identity: format!("python:{target}"),
             shape,
             deterministic,
-            args,
-            result,
+            signature: Some(Signature { args, result }),
             evaluation: Box::new(PythonFunction {
                 python: Arc::clone(self),
                 target: target.to_owned(),
@@ -100,23 +99,20 @@ impl Python {
         })
     }
 
-    /// Has an idle worker answer, or a new one.
-    fn ask(&self, letter: u8, content: &[&[u8]]) -> Result<Vec<u8>, EvalError> {
-        let idle = locked(&self.idle).pop();
-        let mut worker = match idle {
-            Some(worker) => worker,
-            None => Worker::start(&self.settings).map_err(EvalError)?,
-        };
-        let answer = worker.ask(letter, content);
-        if !matches!(answer, Err(Failure::Worker(_))) {
-            locked(&self.idle).push(worker);
-        }
-        answer.map_err(|(Failure::Function(text) | Failure::Worker(text))| EvalError(text))
+    fn ask(&self, request: (Purpose, u8), content: &[&[u8]]) -> Result<Vec<u8>, EvalError> {
+        self.workers.ask(|| self.start(), request, content)
     }
-}
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    fn start(&self) -> Result<Worker, String> {
+        let Settings { executable, paths, timeout } = &self.settings;
+        let mut command = Command::new(executable);
+        command.args(["-u", "-c", LOADER]).args(paths);
+        let started = length(PROGRAM.len())
+            .and_then(|length| Worker::start(&mut command, &[&length, PROGRAM.as_bytes()], PYTHON, *timeout));
+        started.map_err(|error| {
+            format!("cannot start Python with `{executable}` ('python.executable' names another): {error}")
+        })
+    }
 }
 
 /// The lines of a description: kind, whether it is deterministic, the result's type, `any` or `these`, and the arguments' types.
@@ -132,24 +128,6 @@ fn described(text: &str) -> Result<Description, String> {
     let result = type_of(next()?)?;
     let args = (next()? == "these").then(|| lines.map(type_of).collect::<Result<_, _>>()).transpose()?;
     Ok(Description { shape, deterministic, result, args })
-}
-
-/// A type as it is written in SQL.
-fn type_of(text: &str) -> Result<DataType, String> {
-    let wrong = |reason: String| format!("'{text}' is no type of SQL: {reason}");
-    let (bare, not_null) = match text.trim().strip_suffix("NOT NULL") {
-        Some(bare) => (bare, true),
-        None => (text, false),
-    };
-    let expression = parse_expression(&format!("CAST(NULL AS {bare})")).map_err(|e| wrong(e.message))?;
-    let sqlparser::ast::Expr::Cast { data_type: parsed, .. } = &expression else {
-        return Err(wrong(format!("it ends at {}", expression.span().end)));
-    };
-    let data_type = data_type(parsed).map_err(|e| wrong(e.message))?;
-    if data_type.kind == TypeKind::Null {
-        return Err(wrong("it has no values".to_owned()));
-    }
-    Ok(if not_null { data_type.not_null() } else { data_type })
 }
 
 /// A batch as a stream of Arrow's IPC, in pieces.
@@ -182,7 +160,7 @@ impl Evaluate for PythonFunction {
             .collect();
         let mut content: Vec<&[u8]> = vec![&head, self.target.as_bytes(), &self.result];
         content.extend(pieces.iter().map(|piece| piece.as_slice()));
-        let answer = self.python.ask(b'C', &content)?;
+        let answer = self.python.ask((Purpose::Rows, b'C'), &content)?;
         let answer = ArrowCodec::default().decode(Buffer::from_vec(answer));
         let answer = answer.map_err(|error| EvalError(error.to_string()))?;
         match answer.columns() {
@@ -197,22 +175,6 @@ impl Evaluate for PythonFunction {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn types_are_read_as_sql_writes_them() {
-        for text in [
-            "BIGINT",
-            "DECIMAL(10, 2) NOT NULL",
-            "ARRAY<ROW<`f0` STRING, `f1` INT>>",
-            "MAP<STRING, TIMESTAMP_LTZ(3)>",
-            "ARRAY<INT NOT NULL>",
-        ] {
-            assert_eq!(type_of(text).map(|data_type| data_type.to_string()).as_deref(), Ok(text));
-        }
-        for text in ["", "NUMBER", "INT) + (1", "NULL"] {
-            assert!(type_of(text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn python_that_is_not_there_is_named() {

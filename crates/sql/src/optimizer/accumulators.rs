@@ -1,0 +1,76 @@
+//! A user's aggregate function keeps accumulators where groups have no end.
+//!
+//! It is bound as `f(ARRAY_AGG(ROW(x)))`, which is right wherever ARRAY_AGG is; but a group without a window would keep all its rows, and go through
+//! them for each new one. So there the aggregation calls a function that has accumulators itself.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use crate::expr::{ScalarExpr, cast};
+use crate::operators::spec::{AggregateCall, AggregateFunction};
+use crate::plan::changelog::is_changelog;
+use crate::plan::{Column, Node, Plan, column};
+use crate::udf::{UserFunction, row_of_group};
+
+/// The groups that are not needed any more go when the plan is pruned.
+pub(super) fn accumulate(plan: Plan) -> Plan {
+    let mut plan = plan.map_inputs(&mut accumulate);
+    if let Node::Calc { input, filter, projection } = &mut plan.node
+        && matches!(input.node, Node::Aggregate { .. })
+    {
+        let aggregation = RefCell::new(&mut **input);
+        for expr in projection.iter_mut().chain(filter).filter(|expr| calls_user(expr)) {
+            *expr = expr.rewrite(&|expr| match &expr {
+                ScalarExpr::User { function, args, .. } => {
+                    accumulated(&mut aggregation.borrow_mut(), function, args).unwrap_or(expr)
+                }
+                _ => expr,
+            });
+        }
+    }
+    plan
+}
+
+fn calls_user(expr: &ScalarExpr) -> bool {
+    matches!(expr, ScalarExpr::User { .. }) || expr.children().iter().any(calls_user)
+}
+
+/// The column in which `aggregation` gives what the function does of these arguments; `None`: it cannot.
+fn accumulated(
+    aggregation: &mut Plan,
+    function: &Arc<UserFunction>,
+    args: &[ScalarExpr],
+) -> Option<ScalarExpr> {
+    let Node::Aggregate { input, keys, calls, .. } = &mut aggregation.node else { return None };
+    let [argument] = args else { return None };
+    let group = if let ScalarExpr::Cast { input, .. } = argument { input } else { argument };
+    let ScalarExpr::Column { index, .. } = group else { return None };
+    let collected = calls.get(index.checked_sub(keys.len())?)?.clone();
+    let can_follow = function.evaluation.accumulation()?.retracts() || !is_changelog(input);
+    if collected.function != AggregateFunction::ArrayAgg || !can_follow {
+        return None;
+    }
+    let mut row = column(&input.schema, *collected.args.first()?);
+    if group != argument {
+        row = cast(row, row_of_group(argument.data_type())?.clone(), false).ok()?;
+    }
+    let mut args = Vec::new();
+    input.replace(|input| {
+        let wider;
+        (wider, args) = input.with_columns(std::slice::from_ref(&row));
+        wider
+    });
+    let call = AggregateCall {
+        args,
+        arg_types: vec![row.data_type().clone()],
+        data_type: function.signature.as_ref()?.result.clone(),
+        of_user: Some(Arc::clone(function)),
+        ..collected
+    };
+    let at = calls.iter().position(|known| *known == call).unwrap_or_else(|| {
+        aggregation.schema.push(Column::new(call.name.clone(), call.data_type.clone()));
+        calls.push(call);
+        calls.len() - 1
+    });
+    Some(column(&aggregation.schema, keys.len() + at))
+}

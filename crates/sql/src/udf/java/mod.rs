@@ -1,0 +1,303 @@
+//! Functions of Java and Scala: Flink's ScalarFunction, TableFunction and AggregateFunction, in [workers](super::worker) with a JVM.
+//!
+//! - `worker/`: their program, as source, which they compile when they start; `Worker.java` tells the frames
+//! - `class_path`: where Flink's classes are; `wire`: columns on their way
+//!
+//! Flink's own inference finds the types of each call. Invariant: each request says all that it is about, so that any worker can answer it.
+
+mod class_path;
+mod wire;
+
+use std::collections::BTreeSet;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use arrow::array::ArrayRef;
+use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_connectors::schema::{DataType, TypeKind};
+
+use self::class_path::Places;
+use super::worker::{Failure, Language, Purpose, Worker, Workers, length, locked};
+use super::{Accumulate, Evaluate, Rows, Shape, Signature, UserFunction, type_of};
+use crate::expr::{EvalError, ScalarExpr};
+
+const JAVA: Language = Language { name: "Java", timeout_key: "java.fn-execution.timeout" };
+
+macro_rules! sources {
+    ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
+}
+const PROGRAM: [(&str, &str); 7] = sources!(
+    "Accumulators.java",
+    "Arguments.java",
+    "Bytes.java",
+    "Call.java",
+    "Column.java",
+    "Function.java",
+    "Worker.java"
+);
+/// A class of Janino, in Flink's jars, that runs the statements which it is given.
+const RUNS_STATEMENTS: [&str; 3] =
+    ["org.codehaus.commons.compiler.samples.ScriptDemo", "-te", "java.lang.Exception"];
+/// Reads the program from the socket, and runs it.
+const LOADER: &str = "java.io.DataInputStream in = new java.io.DataInputStream(new java.io.BufferedInputStream(\
+    new java.io.FileInputStream(java.io.FileDescriptor.in))); java.util.Map files = new java.util.HashMap(); \
+    for (String name = in.readUTF(); !name.isEmpty(); name = in.readUTF()) files.put(name, in.readNBytes(in.readInt())); \
+    new org.codehaus.janino.JavaSourceClassLoader(ClassLoader.getSystemClassLoader(), \
+    new org.codehaus.commons.compiler.util.resource.MapResourceFinder(files), \"UTF-8\")\
+    .loadClass(\"Worker\").getMethod(\"run\", in.getClass()).invoke(null, in);";
+/// Before `java.options`, which may say otherwise. A worker has one thread; libraries that work in Flink may look into these packages.
+const OPTIONS: [&str; 7] = [
+    "-XX:+UseSerialGC",
+    "-Xms32m",
+    "-Xmx512m",
+    "--add-opens=java.base/java.lang=ALL-UNNAMED",
+    "--add-opens=java.base/java.nio=ALL-UNNAMED",
+    "--add-opens=java.base/java.time=ALL-UNNAMED",
+    "--add-opens=java.base/java.util=ALL-UNNAMED",
+];
+
+/// How Java is started, and what all functions are given.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Settings {
+    /// `None`: that of `JAVA_HOME`, or of the path.
+    pub(crate) executable: Option<String>,
+    pub(crate) options: Vec<String>,
+    pub(crate) flink_jars: Option<PathBuf>,
+    /// `pipeline.jars`.
+    pub(crate) jars: Vec<String>,
+    /// Keys and values of `pipeline.global-job-parameters`, in turn.
+    pub(crate) parameters: Vec<String>,
+    /// How long a function may take for a batch.
+    pub(crate) timeout: Duration,
+}
+
+/// The workers of one Java.
+#[derive(Debug, Default)]
+pub(crate) struct Java {
+    pub(crate) settings: Settings,
+    workers: Workers,
+    /// Classes that were called for.
+    known: Mutex<BTreeSet<String>>,
+}
+
+impl Java {
+    pub(crate) fn new(settings: Settings) -> Self {
+        Self { settings, ..Self::default() }
+    }
+
+    /// Whether a function has been called for.
+    pub(super) fn knows(&self, class: &str) -> bool {
+        locked(&self.known).contains(class)
+    }
+
+    /// The function of a class in these jars, to be called as `name`. Its types are known when its arguments are.
+    pub(super) fn function(
+        self: &Arc<Self>,
+        name: &str,
+        class: &str,
+        jars: &[String],
+    ) -> Result<UserFunction, String> {
+        let mut told = Vec::new();
+        wire::texts(&[name, class], &mut told);
+        wire::texts(&[&self.settings.jars, jars].concat(), &mut told);
+        wire::texts(&self.settings.parameters, &mut told);
+        let answer = self.describe(b'K', &told)?;
+        let (kind, deterministic) = answer.split_once('\n').unwrap_or_default();
+        let shape = match kind {
+            "TABLE" => Shape::Table,
+            "AGGREGATE" => Shape::Aggregate,
+            _ => Shape::Scalar,
+        };
+        locked(&self.known).insert(class.to_owned());
+        Ok(UserFunction {
+            name: name.to_owned(),
+            identity: format!("java:{class}"),
+            shape,
+            deterministic: deterministic == "true",
+            signature: None,
+            evaluation: Box::new(Class { java: Arc::clone(self), told, shape }),
+        })
+    }
+
+    fn describe(&self, letter: u8, what: &[u8]) -> Result<String, String> {
+        let answer = self.workers.ask(|| self.start(), (Purpose::Planning, letter), &[what]);
+        Ok(String::from_utf8_lossy(&answer.map_err(|error| error.0)?).into_owned())
+    }
+
+    fn start(&self) -> Result<Worker, String> {
+        let Settings { executable, options, flink_jars, timeout, .. } = &self.settings;
+        let place =
+            |variable| std::env::var_os(variable).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let of_home = || place("JAVA_HOME").map_or("java".into(), |home| home.join("bin/java"));
+        let executable = executable.as_ref().map_or_else(of_home, PathBuf::from);
+        let places = Places {
+            configured: flink_jars.clone(),
+            flink_home: place("FLINK_HOME"),
+            maven: place("HOME").map(|home| home.join(".m2/repository")),
+        };
+        let class_path = std::env::join_paths(places.class_path()?);
+        let class_path = class_path.map_err(|error| format!("the place of Flink's jars: {error}"))?;
+        let mut command = Command::new(&executable);
+        command.args(OPTIONS).args(options).arg("-cp").arg(class_path).args(RUNS_STATEMENTS).arg(LOADER);
+        // Ctrl-C at a terminal is for the query.
+        command.process_group(0);
+        let cannot = |reason: &dyn std::fmt::Display| {
+            format!(
+                "cannot start Java with `{}`: {reason}. Functions of Java need a JRE, 11 or later; JAVA_HOME or 'java.executable' say \
+                 where it is",
+                executable.display()
+            )
+        };
+        let started = program().and_then(|program| Worker::start(&mut command, &[&program], JAVA, *timeout));
+        let mut worker = started.map_err(|error| cannot(&error))?;
+        match worker.ask(Purpose::Planning, b'R', &[]) {
+            Ok(_) => Ok(worker),
+            Err(Failure::Function(why) | Failure::Worker(why)) => {
+                Err(cannot(&format_args!("{why}, and the log has what it said")))
+            }
+        }
+    }
+}
+
+/// As the [`LOADER`] reads it.
+fn program() -> std::io::Result<Vec<u8>> {
+    let mut program = Vec::new();
+    for (name, text) in PROGRAM {
+        program.extend(
+            [&length(name.len())?[2..], name.as_bytes(), &length(text.len())?, text.as_bytes()].concat(),
+        );
+    }
+    program.extend([0, 0]);
+    Ok(program)
+}
+
+/// A function whose arguments are not known yet.
+struct Class {
+    java: Arc<Java>,
+    /// As `Function.java` reads it.
+    told: Vec<u8>,
+    shape: Shape,
+}
+
+impl Evaluate for Class {
+    fn evaluate(&self, _: &[ArrayRef], _: usize, _: &DataType) -> Result<ArrayRef, EvalError> {
+        Err(EvalError("the types of its arguments are not known".into()))
+    }
+
+    fn for_arguments(&self, args: &[ScalarExpr]) -> Result<(Signature, Box<dyn Evaluate>), String> {
+        let mut given: Vec<_> = args.iter().map(|arg| (arg.data_type(), Some(arg))).collect();
+        if self.shape == Shape::Aggregate {
+            let fields = args.first().and_then(|group| super::fields_of_group(group.data_type()));
+            let fields = fields.ok_or("an aggregate function is not allowed here")?;
+            given = fields.iter().map(|field| (&field.data_type, None)).collect();
+        }
+        let mut told = self.told.clone();
+        wire::texts(&given.iter().map(|(data_type, _)| data_type.to_string()).collect::<Vec<_>>(), &mut told);
+        for (_, arg) in given {
+            told.push(u8::from(matches!(arg, Some(ScalarExpr::Literal { .. }))));
+            if let Some(ScalarExpr::Literal { value, .. }) = arg {
+                wire::write(value, &mut told);
+            }
+        }
+        let answer = self.java.describe(b'L', &told)?;
+        let mut parts = answer.split('\0');
+        let result = type_of(parts.next().unwrap_or_default())?;
+        let accumulators = parts.next().unwrap_or_default().to_owned();
+        let wanted = |text| if text == "NULL" { Ok(TypeKind::Null.into()) } else { type_of(text) };
+        let args = Some(parts.map(wanted).collect::<Result<_, _>>()?);
+        let mut head = Vec::new();
+        wire::number(told.len(), &mut head);
+        head.extend(told);
+        let call = Call { java: Arc::clone(&self.java), head, result: result.to_arrow(), accumulators };
+        Ok((Signature { args, result }, Box::new(call)))
+    }
+}
+
+/// A function with arguments of certain types.
+struct Call {
+    java: Arc<Java>,
+    /// What each request begins with: as `Call.java` reads it, behind its length.
+    head: Vec<u8>,
+    result: ArrowType,
+    /// Of an aggregate function: `-` if it can take rows back, or else `+`; and the type of its accumulator.
+    accumulators: String,
+}
+
+impl Call {
+    fn ask(&self, letter: u8, content: &[u8]) -> Result<Vec<u8>, EvalError> {
+        self.java.workers.ask(|| self.java.start(), (Purpose::Rows, letter), &[&self.head, content])
+    }
+}
+
+/// Columns of so many rows, behind that number.
+fn counted(rows: usize, columns: &[ArrayRef], out: &mut Vec<u8>) {
+    wire::number(rows, out);
+    columns.iter().for_each(|column| wire::write(column, out));
+}
+
+impl Evaluate for Call {
+    fn evaluate(&self, args: &[ArrayRef], rows: usize, _: &DataType) -> Result<ArrayRef, EvalError> {
+        let mut content = Vec::new();
+        counted(rows, args, &mut content);
+        wire::read(&mut self.ask(b'C', &content)?.as_slice(), &self.result, rows)
+    }
+
+    fn accumulation(&self) -> Option<&dyn Accumulate> {
+        (!self.accumulators.is_empty()).then_some(self)
+    }
+}
+
+impl Accumulate for Call {
+    fn retracts(&self) -> bool {
+        self.accumulators.starts_with('-')
+    }
+
+    fn layout(&self) -> &str {
+        self.accumulators.trim_start_matches(['+', '-'])
+    }
+
+    fn change(&self, accumulators: ArrayRef, rows: Rows<'_>) -> Result<[ArrayRef; 2], EvalError> {
+        let (mut content, groups) = (Vec::new(), accumulators.len());
+        counted(groups, &[accumulators], &mut content);
+        content.push(u8::from(rows.gives_values));
+        counted(rows.steps.len(), std::slice::from_ref(rows.args), &mut content);
+        for (accumulator, step) in rows.steps {
+            content.extend(accumulator.to_le_bytes());
+            content.extend(step.to_le_bytes());
+        }
+        let answer = self.ask(b'A', &content)?;
+        let answer = &mut answer.as_slice();
+        let values = if rows.gives_values { rows.steps.len() } else { 0 };
+        Ok([wire::read(answer, &ArrowType::Binary, groups)?, wire::read(answer, &self.result, values)?])
+    }
+
+    fn values(&self, accumulators: ArrayRef) -> Result<ArrayRef, EvalError> {
+        let (mut content, groups) = (Vec::new(), accumulators.len());
+        counted(groups, &[accumulators], &mut content);
+        wire::read(&mut self.ask(b'V', &content)?.as_slice(), &self.result, groups)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn java_that_is_not_there_or_does_not_start_is_named() {
+        let jars = tempfile::tempdir().unwrap();
+        std::fs::write(jars.path().join("flink-table-runtime-2.3.0.jar"), "").unwrap();
+        for executable in ["/no/java", "false"] {
+            let settings = Settings {
+                executable: Some(executable.into()),
+                flink_jars: Some(jars.path().into()),
+                ..Settings::default()
+            };
+            let error = Arc::new(Java::new(settings)).function("f", "com.acme.F", &[]).expect_err("no Java");
+            assert!(error.starts_with(&format!("cannot start Java with `{executable}`")), "{error}");
+            assert!(error.contains("need a JRE"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! What is sent to a worker of Java, which has no library of Arrow: the buffers of arrays one after the other, as both sides know the types.
+//!
+//! A column is a bit for each row that is not NULL; then, as far as its type has them, offsets from 0 on, values, and the columns within it. Numbers
+//! have their least byte first. `worker/Column.java` is the other side.
+
+use arrow::array::{Array, ArrayData, ArrayRef, AsArray, make_array};
+use arrow::buffer::{BooleanBuffer, Buffer};
+use arrow::datatypes::DataType as ArrowType;
+
+use crate::expr::EvalError;
+
+/// Appends a count or a length. One that is too large makes a frame that is, and that is refused.
+pub(super) fn number(number: usize, out: &mut Vec<u8>) {
+    out.extend(i32::try_from(number).unwrap_or(i32::MAX).to_le_bytes());
+}
+
+/// Appends a number of texts, each with its length.
+pub(super) fn texts(texts: &[impl AsRef<str>], out: &mut Vec<u8>) {
+    number(texts.len(), out);
+    for text in texts {
+        number(text.as_ref().len(), out);
+        out.extend(text.as_ref().as_bytes());
+    }
+}
+
+/// Appends a column.
+pub(super) fn write(array: &dyn Array, out: &mut Vec<u8>) {
+    let rows = array.len();
+    let bits = |bits: &BooleanBuffer, out: &mut Vec<u8>| out.extend(&bits.sliced()[..rows.div_ceil(8)]);
+    match array.logical_nulls() {
+        Some(nulls) => bits(nulls.inner(), out),
+        None => out.resize(out.len() + rows.div_ceil(8), u8::MAX),
+    }
+    let mut offsets = |offsets: &[i32]| {
+        out.extend(offsets.iter().flat_map(|offset| (offset - offsets[0]).to_le_bytes()));
+        offsets[0] as usize..offsets[rows] as usize
+    };
+    match array.data_type() {
+        ArrowType::Null => {}
+        ArrowType::Boolean => bits(array.as_boolean().values(), out),
+        ArrowType::Utf8 => {
+            let used = offsets(array.as_string::<i32>().offsets());
+            out.extend(&array.as_string::<i32>().value_data()[used]);
+        }
+        ArrowType::Binary => {
+            let used = offsets(array.as_binary::<i32>().offsets());
+            out.extend(&array.as_binary::<i32>().value_data()[used]);
+        }
+        ArrowType::List(_) => {
+            let used = offsets(array.as_list::<i32>().offsets());
+            write(&array.as_list::<i32>().values().slice(used.start, used.len()), out);
+        }
+        ArrowType::Map(..) => {
+            let used = offsets(array.as_map().offsets());
+            let entries = array.as_map().entries().slice(used.start, used.len());
+            entries.columns().iter().for_each(|part| write(part, out));
+        }
+        ArrowType::Struct(_) => array.as_struct().columns().iter().for_each(|field| write(field, out)),
+        fixed => {
+            let (data, width) = (array.to_data(), fixed.primitive_width().unwrap_or(0));
+            out.extend(&data.buffers()[0][data.offset() * width..][..rows * width]);
+        }
+    }
+}
+
+/// Takes a column from the beginning of `bytes`.
+///
+/// # Errors
+/// When they are none of this type.
+pub(super) fn read(bytes: &mut &[u8], data_type: &ArrowType, rows: usize) -> Result<ArrayRef, EvalError> {
+    read_data(bytes, data_type, rows).map(make_array)
+}
+
+fn read_data(bytes: &mut &[u8], data_type: &ArrowType, rows: usize) -> Result<ArrayData, EvalError> {
+    fn take(bytes: &mut &[u8], length: usize) -> Result<Buffer, EvalError> {
+        let taken = bytes.split_off(..length);
+        taken.map(Buffer::from_slice_ref).ok_or_else(|| EvalError("a worker's answer is cut off".into()))
+    }
+    let present = take(bytes, rows.div_ceil(8))?;
+    let mut column = ArrayData::builder(data_type.clone()).len(rows);
+    if *data_type != ArrowType::Null {
+        column = column.null_bit_buffer(Some(present));
+    }
+    let mut within = rows;
+    if matches!(data_type, ArrowType::Utf8 | ArrowType::Binary | ArrowType::List(_) | ArrowType::Map(..)) {
+        let offsets = take(bytes, 4 * (rows + 1))?;
+        within = offsets.typed_data::<u32>()[rows] as usize;
+        column = column.add_buffer(offsets);
+    }
+    let mut fields = |of: &ArrowType| match of {
+        ArrowType::Struct(fields) => {
+            fields.iter().map(|field| read_data(bytes, field.data_type(), within)).collect()
+        }
+        _ => Ok(Vec::new()),
+    };
+    let column = match data_type {
+        ArrowType::Null => column,
+        ArrowType::Struct(_) => column.child_data(fields(data_type)?),
+        ArrowType::Map(entry, _) => {
+            let entries = ArrayData::builder(entry.data_type().clone()).len(within);
+            column.add_child_data(entries.child_data(fields(entry.data_type())?).build()?)
+        }
+        ArrowType::List(element) => column.add_child_data(read_data(bytes, element.data_type(), within)?),
+        ArrowType::Boolean => column.add_buffer(take(bytes, rows.div_ceil(8))?),
+        ArrowType::Utf8 | ArrowType::Binary => column.add_buffer(take(bytes, within)?),
+        fixed => column.add_buffer(take(bytes, rows * fixed.primitive_width().unwrap_or(0))?),
+    };
+    Ok(column.build()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{
+        BooleanArray, Decimal128Array, Int32Builder, ListArray, MapBuilder, NullArray, StringArray,
+        StringBuilder, StructArray,
+    };
+    use arrow::datatypes::Int64Type;
+
+    use super::*;
+
+    fn rows() -> StructArray {
+        let some = |row: i32| (row % 3 != 0).then_some(row);
+        let rows = || (0..20).map(some);
+        let mut maps = MapBuilder::new(None, StringBuilder::new(), Int32Builder::new());
+        for row in rows() {
+            for entry in 0..row.unwrap_or(0) % 4 {
+                maps.keys().append_value(entry.to_string());
+                maps.values().append_option(some(entry));
+            }
+            maps.append(row.is_some()).unwrap();
+        }
+        let lists = rows().map(|row| row.map(|row| (0..row % 5).map(|at| some(at).map(i64::from))));
+        let columns: Vec<(&str, ArrayRef)> = vec![
+            ("b", Arc::new(BooleanArray::from_iter(rows().map(|row| row.map(|row| row % 2 == 0))))),
+            ("d", Arc::new(Decimal128Array::from_iter(rows().map(|row| row.map(i128::from))))),
+            ("s", Arc::new(StringArray::from_iter(rows().map(|row| row.map(|row| format!("ä{row}")))))),
+            ("l", Arc::new(ListArray::from_iter_primitive::<Int64Type, _, _>(lists))),
+            ("m", Arc::new(maps.finish())),
+            ("n", Arc::new(NullArray::new(20))),
+        ];
+        StructArray::try_from(columns).unwrap()
+    }
+
+    #[test]
+    fn any_part_of_an_array_comes_back_as_it_was() {
+        for (from, count) in [(0, 20), (3, 9), (8, 12), (7, 0)] {
+            let (part, mut bytes) = (rows().slice(from, count), Vec::new());
+            write(&part, &mut bytes);
+            let mut rest = bytes.as_slice();
+            assert_eq!(read(&mut rest, part.data_type(), count).unwrap().as_struct(), &part);
+            assert!(rest.is_empty());
+        }
+    }
+
+    #[test]
+    fn an_answer_that_is_cut_or_damaged_is_no_crash() {
+        let (rows, mut bytes) = (rows(), Vec::new());
+        write(&rows, &mut bytes);
+        for at in 0..bytes.len() {
+            assert!(read(&mut &bytes[..at], rows.data_type(), 20).is_err());
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 0x81;
+            assert!(read(&mut &damaged[..], rows.data_type(), 20).ok().is_none_or(|read| read.len() == 20));
+        }
+    }
+}

@@ -1,0 +1,138 @@
+import java.io.File;
+import java.lang.reflect.Constructor;
+import java.net.URL;
+import java.net.URLClassLoader;
+import java.nio.ByteBuffer;
+import java.util.Arrays;
+import java.util.HashMap;
+import java.util.Map;
+import org.apache.flink.api.common.functions.RuntimeContext;
+import org.apache.flink.configuration.Configuration;
+import org.apache.flink.metrics.MetricGroup;
+import org.apache.flink.metrics.groups.UnregisteredMetricsGroup;
+import org.apache.flink.table.api.ValidationException;
+import org.apache.flink.table.catalog.DataTypeFactory;
+import org.apache.flink.table.functions.FunctionContext;
+import org.apache.flink.table.functions.SpecializedFunction;
+import org.apache.flink.table.functions.UserDefinedFunction;
+import org.apache.flink.table.functions.UserDefinedFunctionHelper;
+
+/** An instance of a user's class. It is told by three lists of texts: its name and class; its jars; keys and values of the job's parameters. */
+final class Function {
+    /** Functions of the same jars have the same classes, and so the same static fields. */
+    private static final Map<String, ClassLoader> LOADERS = new HashMap<String, ClassLoader>();
+    private static final int MAX_LOADERS = 100;
+
+    final String name;
+    final ClassLoader loader;
+    final UserDefinedFunction instance;
+    /** SCALAR, TABLE or AGGREGATE. */
+    final String kind;
+    private final Map<String, String> parameters = new HashMap<String, String>();
+
+    Function(ByteBuffer in) throws Exception {
+        String[] names = Worker.texts(in), jars = Worker.texts(in), pairs = Worker.texts(in);
+        for (int i = 0; i < pairs.length; i += 2) {
+            parameters.put(pairs[i], pairs[i + 1]);
+        }
+        name = names[0];
+        loader = loader(jars);
+        Thread.currentThread().setContextClassLoader(loader);
+        Class found;
+        try {
+            found = Class.forName(names[1], true, loader);
+        } catch (ClassNotFoundException missing) {
+            String where = jars.length == 0 ? "no jar was added" : "it is not in " + String.join(", ", (CharSequence[]) jars);
+            throw new ValidationException("there is no class " + names[1] + ": " + where + ". Name its jar by ADD JAR or USING JAR");
+        }
+        if (!UserDefinedFunction.class.isAssignableFrom(found)) {
+            throw new ValidationException(names[1] + " is none of Flink's ScalarFunction, TableFunction and AggregateFunction");
+        }
+        instance = UserDefinedFunctionHelper.instantiateFunction(found);
+        kind = instance instanceof SpecializedFunction ? "SPECIALIZED" : instance.getKind().name();
+        if (!kind.equals("SCALAR") && !kind.equals("TABLE") && !kind.equals("AGGREGATE")) {
+            throw new ValidationException("functions of the kind " + kind + " are not supported yet; scalar, table and aggregate functions are");
+        }
+    }
+
+    /** A jar that was built again is read again. */
+    private static ClassLoader loader(String[] jars) throws Exception {
+        URL[] urls = new URL[jars.length];
+        StringBuilder versions = new StringBuilder(Arrays.toString(jars));
+        for (int i = 0; i < jars.length; i++) {
+            File jar = new File(jars[i]);
+            if (!jar.canRead()) {
+                throw new ValidationException("the jar " + jar + " cannot be read; on a cluster, all hosts need it at that place");
+            }
+            urls[i] = jar.toURI().toURL();
+            versions.append(" ").append(jar.lastModified());
+        }
+        ClassLoader loader = (ClassLoader) LOADERS.get(versions.toString());
+        if (loader == null) {
+            if (LOADERS.size() >= MAX_LOADERS) {
+                LOADERS.clear();
+            }
+            loader = new JarsFirst(urls);
+            LOADERS.put(versions.toString(), loader);
+        }
+        return loader;
+    }
+
+    String described() {
+        return kind + "\n" + instance.isDeterministic();
+    }
+
+    /** Flink's own, which is not public. */
+    DataTypeFactory types() throws Exception {
+        Constructor factory = Class.forName("org.apache.flink.table.catalog.DataTypeFactoryImpl").getDeclaredConstructors()[0];
+        factory.setAccessible(true);
+        return (DataTypeFactory) factory.newInstance(new Object[] {loader, new Configuration(), null});
+    }
+
+    void open() throws Exception {
+        instance.open(new Context(loader, parameters));
+    }
+
+    private static final class Context extends FunctionContext {
+        private final ClassLoader loader;
+        private final Map<String, String> parameters;
+
+        Context(ClassLoader loader, Map<String, String> parameters) {
+            super((RuntimeContext) null);
+            this.loader = loader;
+            this.parameters = parameters;
+        }
+
+        public MetricGroup getMetricGroup() {
+            return new UnregisteredMetricsGroup();
+        }
+
+        public String getJobParameter(String key, String otherwise) {
+            return (String) parameters.getOrDefault(key, otherwise);
+        }
+
+        public ClassLoader getUserCodeClassLoader() {
+            return loader;
+        }
+    }
+
+    /** As in Flink, the libraries in a user's jar come before those of Flink, but for what both must agree on. */
+    private static final class JarsFirst extends URLClassLoader {
+        private static final String[] SHARED = {
+            "java.", "scala.", "org.apache.flink.", "com.esotericsoftware.kryo", "javax.annotation.", "javax.xml", "org.xml", "org.w3c",
+            "org.slf4j", "org.apache.log4j", "org.apache.logging", "org.apache.commons.logging", "ch.qos.logback"
+        };
+
+        JarsFirst(URL[] jars) {
+            super(jars, ClassLoader.getSystemClassLoader());
+        }
+
+        protected synchronized Class loadClass(String name, boolean resolve) throws ClassNotFoundException {
+            boolean isOwn = findLoadedClass(name) == null && findResource(name.replace('.', '/') + ".class") != null;
+            for (String prefix : SHARED) {
+                isOwn = isOwn && !name.startsWith(prefix);
+            }
+            return isOwn ? findClass(name) : super.loadClass(name, resolve);
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Worker processes, in which functions of other languages run: each is at the other end of a socket, serves one thread at a time and gets whole
+//! batches. Frames go both ways: a letter, the length in four bytes, and the content. `E` is the answer when a function has failed.
+//!
+//! Invariant: whatever becomes of a worker, the call that it was busy with fails, with the function's own words where there are some, and nothing
+//! else does.
+
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use crate::expr::EvalError;
+
+/// No answer is longer.
+const MAX_ANSWER: usize = 1 << 30;
+/// A worker may take so long to start and to load a function, however little it has for a batch.
+const LOADING: Duration = Duration::from_secs(120);
+/// A worker that was needed only to plan ends when it has been idle for so long: a JobManager needs none for each of its jobs.
+const LINGERING: Duration = Duration::from_secs(30);
+
+/// What errors say of a worker.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Language {
+    pub(super) name: &'static str,
+    /// The key that says how long a batch may take.
+    pub(super) timeout_key: &'static str,
+}
+
+/// Why a worker is asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Planning,
+    Rows,
+}
+
+/// The workers that nobody needs at the moment: as many as there were threads that called at once.
+#[derive(Debug, Default)]
+pub(super) struct Workers(Arc<Mutex<Vec<Worker>>>);
+
+impl Workers {
+    /// Has an idle worker answer, or a new one.
+    pub(super) fn ask(
+        &self,
+        start: impl FnOnce() -> Result<Worker, String>,
+        (purpose, letter): (Purpose, u8),
+        content: &[&[u8]],
+    ) -> Result<Vec<u8>, EvalError> {
+        let idle = locked(&self.0).pop();
+        let is_new = idle.is_none();
+        let mut worker = idle.map_or_else(start, Ok).map_err(EvalError)?;
+        let answer = worker.ask(purpose, letter, content);
+        if !matches!(answer, Err(Failure::Worker(_))) {
+            locked(&self.0).push(worker);
+            if is_new && purpose == Purpose::Planning {
+                self.end_those_that_only_plan();
+            }
+        }
+        answer.map_err(|(Failure::Function(text) | Failure::Worker(text))| EvalError(text))
+    }
+
+    fn end_those_that_only_plan(&self) {
+        let workers = Arc::downgrade(&self.0);
+        let watch = move || {
+            loop {
+                sleep(LINGERING);
+                let Some(workers) = workers.upgrade() else { return };
+                let mut idle = locked(&workers);
+                let is_over =
+                    |worker: &mut Worker| worker.planned.is_some_and(|at| at.elapsed() >= LINGERING);
+                let over: Vec<Worker> = idle.extract_if(.., is_over).collect();
+                let some_may_follow = idle.iter().any(|worker| worker.planned.is_some());
+                drop(idle);
+                drop(over);
+                if !some_may_follow {
+                    return;
+                }
+            }
+        };
+        // Without the thread they end with their session.
+        let _ = std::thread::Builder::new().name("idle-workers".into()).spawn(watch);
+    }
+}
+
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Why there is no answer.
+pub(super) enum Failure {
+    /// The function failed; the worker can go on.
+    Function(String),
+    /// The worker is of no further use.
+    Worker(String),
+}
+
+#[derive(Debug)]
+pub(super) struct Worker {
+    /// `None`: closed.
+    stream: Option<UnixStream>,
+    process: Child,
+    language: Language,
+    timeout: Duration,
+    /// When it has answered last; `None`: it has had rows.
+    planned: Option<Instant>,
+}
+
+impl Worker {
+    /// Starts a command that reads its `program` from standard input, which keeps that out of the list of processes.
+    pub(super) fn start(
+        command: &mut Command,
+        program: &[&[u8]],
+        language: Language,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        let (stream, other) = UnixStream::pair()?;
+        // What a function prints is no part of any output.
+        let log = Stdio::from(io::stderr().as_fd().try_clone_to_owned()?);
+        let process = command.stdin(Stdio::from(OwnedFd::from(other))).stdout(log).spawn()?;
+        // Its end of the socket is closed here, or nobody would see the worker die.
+        command.stdin(Stdio::null());
+        stream.set_write_timeout(Some(timeout.max(LOADING)))?;
+        let mut worker =
+            Self { stream: Some(stream), process, language, timeout, planned: Some(Instant::now()) };
+        worker.write(program)?;
+        Ok(worker)
+    }
+
+    /// Sends a frame and waits for the answer.
+    pub(super) fn ask(
+        &mut self,
+        purpose: Purpose,
+        letter: u8,
+        content: &[&[u8]],
+    ) -> Result<Vec<u8>, Failure> {
+        let timeout = if purpose == Purpose::Rows { self.timeout } else { self.timeout.max(LOADING) };
+        let answer = self.exchange(letter, content, timeout);
+        self.planned = self.planned.filter(|_| purpose == Purpose::Planning).map(|_| Instant::now());
+        match answer {
+            Ok((b'E', text)) => Err(Failure::Function(String::from_utf8_lossy(&text).into_owned())),
+            Ok((_, answer)) => Ok(answer),
+            Err(error) => Err(Failure::Worker(self.end(&error, timeout))),
+        }
+    }
+
+    fn exchange(&mut self, letter: u8, content: &[&[u8]], timeout: Duration) -> io::Result<(u8, Vec<u8>)> {
+        let bytes = content.iter().map(|piece| piece.len()).sum();
+        let [a, b, c, d] = length(bytes)?;
+        self.write(&[&[letter, a, b, c, d]])?;
+        self.write(content)?;
+        let stream = self.stream.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        stream.set_read_timeout(Some(timeout))?;
+        let mut head = [0; 5];
+        stream.read_exact(&mut head)?;
+        let [letter, bytes @ ..] = head;
+        let bytes = u32::from_be_bytes(bytes) as usize;
+        if bytes > MAX_ANSWER {
+            return Err(io::Error::other(format!("an answer of {bytes} bytes; the most is {MAX_ANSWER}")));
+        }
+        let mut answer = Vec::with_capacity(bytes.min(1 << 20));
+        stream.take(bytes as u64).read_to_end(&mut answer)?;
+        if answer.len() < bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok((letter, answer))
+    }
+
+    fn write(&mut self, pieces: &[&[u8]]) -> io::Result<()> {
+        let stream = self.stream.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        pieces.iter().try_for_each(|piece| stream.write_all(piece))
+    }
+
+    /// Ends a worker that does not answer, and says why.
+    fn end(&mut self, error: &io::Error, timeout: Duration) -> String {
+        let Language { name, timeout_key } = self.language;
+        if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
+            self.stop(Duration::ZERO);
+            let seconds = timeout.as_secs_f64();
+            return format!("the function took longer than {seconds} s for a batch ('{timeout_key}')");
+        }
+        match self.stop(Duration::from_secs(2)) {
+            Some(status) => format!("its {name} process ended ({status})"),
+            None => format!("its {name} process did not answer: {error}"),
+        }
+    }
+
+    /// Closes the socket, at which a worker ends by itself, and waits for that; then it is killed.
+    fn stop(&mut self, patience: Duration) -> Option<std::process::ExitStatus> {
+        self.stream = None;
+        let step = Duration::from_millis(5);
+        let mut left = patience;
+        loop {
+            if let Ok(Some(status)) = self.process.try_wait() {
+                return Some(status);
+            }
+            if left.is_zero() {
+                break;
+            }
+            sleep(step);
+            left = left.saturating_sub(step);
+        }
+        // Both fail only when there is no process left.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        None
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if self.stream.is_some() {
+            self.stop(Duration::from_secs(2));
+        }
+    }
+}
+
+/// As it stands before what is so long.
+pub(super) fn length(bytes: usize) -> io::Result<[u8; 4]> {
+    let length = i32::try_from(bytes);
+    length
+        .map(i32::to_be_bytes)
+        .map_err(|_| io::Error::other(format!("a batch of {bytes} bytes is too large")))
+}
