@@ -46,6 +46,8 @@ pub struct TableDescriptor {
     pub base_dir: PathBuf,
     /// Its columns were [inferred](crate::infer): what does not fit them is an error that says so.
     pub inferred: bool,
+    /// Its source is made for EXPLAIN, and will not run: what it reads need not be there yet.
+    pub may_be_absent: bool,
     /// Its times may lose what a time attribute has no place for: digits behind milliseconds.
     pub cuts_times: bool,
     /// It matters to the query which rows come before others in the same file, so that one reader must read all of it.

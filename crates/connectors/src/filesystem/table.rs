@@ -305,10 +305,10 @@ fn file_source(
     refuse(options)?;
     options.finish()?;
     // A path that is not there is better told now than by a failing job.
-    if is_remote(&path) && selection.interval.is_none() {
-        files::check(&path)?;
-    } else {
-        selection.list(&path)?;
+    match (table.may_be_absent, is_remote(&path) && selection.interval.is_none()) {
+        (true, _) => {}
+        (false, true) => files::check(&path)?,
+        (false, false) => drop(selection.list(&path)?),
     }
     let description = format!("filesystem {} ({})", path.display(), format.name());
     let source = FileSource {

@@ -19,6 +19,7 @@ use super::scope::{Relation, Scope};
 use super::sets::distinct;
 use super::state_ttl::StateTtl;
 use super::subquery::{hold, is_held};
+use super::user_functions::unknown_function;
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::parser;
@@ -238,7 +239,7 @@ impl Binder<'_> {
         keys: &[ScalarExpr],
         aggregates: &mut Vec<BoundAggregate>,
     ) -> Result<(), SqlError> {
-        let mut substitution = Substitution { binder: self, scope, keys, aggregates };
+        let mut substitution = Substitution { binder: self, scope, keys, aggregates, unknown: None };
         match ast::VisitMut::visit(expr, &mut substitution) {
             ControlFlow::Break(error) => Err(error),
             ControlFlow::Continue(()) => Ok(()),
@@ -252,6 +253,8 @@ struct Substitution<'a, 'b> {
     scope: &'a Scope,
     keys: &'a [ScalarExpr],
     aggregates: &'a mut Vec<BoundAggregate>,
+    /// Among the arguments of a function that is not there, and may be meant to aggregate them.
+    unknown: Option<ast::ObjectName>,
 }
 
 impl ast::VisitorMut for Substitution<'_, '_> {
@@ -284,17 +287,32 @@ impl ast::VisitorMut for Substitution<'_, '_> {
                 Ok(bound) => match self.keys.iter().position(|k| same(k, &bound)) {
                     Some(key) => format!("$key{key}"),
                     None if matches!(node, Expr::Identifier(_) | Expr::CompoundIdentifier(_)) => {
-                        return ControlFlow::Break(not_grouped(&node.to_string(), span));
+                        return ControlFlow::Break(match &self.unknown {
+                            Some(name) => unknown_function(&name.to_string().to_uppercase(), name.span()),
+                            None => not_grouped(&node.to_string(), span),
+                        });
                     }
                     None => return ControlFlow::Continue(()),
                 },
                 Err(error) if matches!(node, Expr::Identifier(_) | Expr::CompoundIdentifier(_)) => {
                     return ControlFlow::Break(error);
                 }
-                Err(_) => return ControlFlow::Continue(()),
+                Err(_) => {
+                    if let Expr::Function(function) = node
+                        && self.binder.is_function(&function.name) == Ok(false)
+                    {
+                        self.unknown = Some(function.name.clone());
+                    }
+                    return ControlFlow::Continue(());
+                }
             },
         };
         *node = Expr::Identifier(Ident::with_span(span, name));
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_expr(&mut self, node: &mut Expr) -> ControlFlow<SqlError> {
+        self.unknown.take_if(|name| matches!(node, Expr::Function(function) if function.name == *name));
         ControlFlow::Continue(())
     }
 }

@@ -100,6 +100,12 @@ fn strings(tokens: Vec<TokenWithSpan>) -> Result<Vec<TokenWithSpan>, SqlError> {
                 }
                 continue;
             }
+            // It is a name in Flink; before a number it is refused as the clause of other databases.
+            Token::Word(Word { value, keyword: Keyword::TOP, .. })
+                if !tokens.peek().is_some_and(|t| matches!(t.token, Token::Number(..))) =>
+            {
+                raw_word(value, span).token
+            }
             token => token,
         };
         refuse_foreign(&token, span)?;

@@ -30,6 +30,8 @@ pub(crate) struct Table {
     pub(crate) options: BTreeMap<String, String>,
     /// It is named by its files, and has no definition but what they say.
     pub(crate) inferred: bool,
+    /// Its plan is only looked at, so what it reads need not be there yet.
+    pub(crate) may_be_absent: bool,
     /// Its rows are those of a stream, not of a connector.
     pub(crate) stream: Option<StreamInput>,
 }

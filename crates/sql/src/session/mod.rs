@@ -3,6 +3,7 @@
 //! - [`Session`]: statements one after the other; `tables`: the catalog as the binder sees it; `show`: SHOW and DESCRIBE
 //! - `definitions`: the catalog as statements, for who keeps it, and for jobs that are planned elsewhere
 //! - `compiled`: a job as a file
+//! - `explain`: EXPLAIN
 //! - `files`: files as tables, by their names
 //! - `table_as`: CREATE TABLE … AS
 //! - `streams`: streams as tables, and queries as streams, in a graph that others build as well
@@ -10,6 +11,7 @@
 mod compiled;
 mod create;
 mod definitions;
+mod explain;
 mod files;
 mod functions;
 mod show;
@@ -28,7 +30,6 @@ use streamkeeper_connectors::schema::Field;
 use streamkeeper_connectors::table::{TableDescriptor, earlier_output};
 use streamkeeper_connectors::warnings::Warnings;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::fit;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::{configure, is_setting};
 
@@ -42,7 +43,6 @@ pub use crate::catalog::Definition;
 use crate::catalog::{Catalog, CatalogTable, ObjectPath};
 use crate::config::{self, Config, RUNTIME_MODE, ZOOKEEPER_QUORUM};
 use crate::error::{ErrorKind, SqlError};
-use crate::explain;
 use crate::expr::{EvalContext, ScalarExpr};
 use crate::optimizer::optimize;
 use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
@@ -493,6 +493,7 @@ impl Session {
             partition_keys: Vec::new(),
             options: BTreeMap::from([("connector".to_owned(), "print".to_owned())]),
             inferred: false,
+            may_be_absent: false,
             stream: None,
         };
         Ok(SinkPlan {
@@ -591,52 +592,6 @@ impl Session {
         let sink = SinkPlan { table: Arc::new(table), collect: None, ..sink };
         let (job, _) = self.job(vec![sink], "explain analyze")?;
         Ok(StatementResult::Job(Box::new(PlannedJob { analyzes: true, ..job })))
-    }
-
-    fn explain(&self, details: &[ExplainDetail], statement: &Statement) -> Result<StatementResult> {
-        let sinks = match statement {
-            Statement::Query(query) => {
-                let plan = self.bind_query(query)?;
-                let text = explain::explain(&[(None, plan)], |plan| self.optimized(plan), details);
-                let tasks = self.explain_tasks(details, || Ok(vec![self.collect(query)?]))?;
-                return Ok(StatementResult::Text(text + &tasks));
-            }
-            Statement::Insert(insert) => self.bind(std::slice::from_ref(&**insert))?,
-            Statement::StatementSet(inserts) => self.bind(inserts)?,
-            Statement::Execute(statement) => return self.explain(details, statement),
-            other => return Err(unsupported(other)),
-        };
-        let tasks = self.explain_tasks(details, || Ok(sinks.clone()))?;
-        let state = self.explain_state(&sinks)?;
-        let plans: Vec<_> = sinks.into_iter().map(|s| (Some(s.table), s.plan)).collect();
-        Ok(StatementResult::Text(
-            explain::explain(&plans, |plan| self.optimized(plan), details) + &tasks + &state,
-        ))
-    }
-}
-
-impl Session {
-    /// The tasks, where they are asked for.
-    fn explain_tasks(
-        &self,
-        details: &[ExplainDetail],
-        sinks: impl FnOnce() -> Result<Vec<SinkPlan>>,
-    ) -> Result<String> {
-        if !details.contains(&ExplainDetail::JsonExecutionPlan) {
-            return Ok(String::new());
-        }
-        let mut graph = JobGraph::new(self.config.max_parallelism());
-        self.plan(sinks()?, &mut graph)?;
-        Ok(format!("\n\n== Physical Execution Plan ==\n{}", explain::tasks(&graph)))
-    }
-
-    /// What would become of the state of the savepoint or checkpoint with which jobs are to begin, if one is set.
-    fn explain_state(&self, sinks: &[SinkPlan]) -> Result<String> {
-        let Some(path) = self.config.job().recovery_path else { return Ok(String::new()) };
-        let mut graph = JobGraph::new(self.config.max_parallelism());
-        self.plan(sinks.to_vec(), &mut graph)?;
-        let fit = fit(&graph, &path).map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
-        Ok(format!("\n\n== State of {} ==\n{}", path.display(), fit.to_string().trim_end()))
     }
 }
 

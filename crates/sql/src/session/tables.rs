@@ -167,6 +167,7 @@ fn resolve(
         primary_key,
         options,
         inferred: false,
+        may_be_absent: false,
         stream: None,
     })
 }

@@ -1,0 +1,56 @@
+//! EXPLAIN.
+//!
+//! Invariant: it refuses what a run refuses, but that the files of a table are not there yet.
+
+use std::sync::Arc;
+
+use streamkeeper_dataflow::graph::JobGraph;
+use streamkeeper_dataflow::job::fit;
+
+use super::{Result, Session, StatementResult, unsupported};
+use crate::error::{ErrorKind, SqlError};
+use crate::explain::{explain, tasks};
+use crate::parser::{ExplainDetail, Statement};
+use crate::physical::SinkPlan;
+use crate::plan::{Node, Plan};
+
+impl Session {
+    pub(super) fn explain(
+        &mut self,
+        details: &[ExplainDetail],
+        statement: &Statement,
+    ) -> Result<StatementResult> {
+        let (mut sinks, query) = match statement {
+            Statement::Query(query) => (vec![self.collect(query)?], Some(query)),
+            Statement::Insert(insert) => (self.bind(std::slice::from_ref(&**insert))?, None),
+            Statement::StatementSet(inserts) => (self.bind(inserts)?, None),
+            Statement::Execute(statement) => return self.explain(details, statement),
+            other => return Err(unsupported(other)),
+        };
+        sinks.iter_mut().for_each(|sink| need_no_input(&mut sink.plan));
+        let mut graph = JobGraph::new(self.config.max_parallelism());
+        if let Err(error) = self.plan(sinks.clone(), &mut graph) {
+            graph = query.and_then(|query| self.select_from_files(query)).ok_or(error)?.graph;
+        }
+        let shown = |sink: SinkPlan| (query.is_none().then_some(sink.table), sink.plan);
+        let plans: Vec<_> = sinks.into_iter().map(shown).collect();
+        let mut text = explain(&plans, |plan| self.optimized(plan), details);
+        if details.contains(&ExplainDetail::JsonExecutionPlan) {
+            text += &format!("\n\n== Physical Execution Plan ==\n{}", tasks(&graph));
+        }
+        // What would become of the state with which jobs are to begin.
+        if let (Some(path), None) = (self.config.job().recovery_path, query) {
+            let fit =
+                fit(&graph, &path).map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()))?;
+            text += &format!("\n\n== State of {} ==\n{}", path.display(), fit.to_string().trim_end());
+        }
+        Ok(StatementResult::Text(text))
+    }
+}
+
+fn need_no_input(plan: &mut Plan) {
+    if let Node::Scan { table, .. } = &mut plan.node {
+        Arc::make_mut(table).may_be_absent = true;
+    }
+    plan.node.operands_mut().into_iter().for_each(need_no_input);
+}
