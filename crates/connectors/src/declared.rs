@@ -141,7 +141,8 @@ mod tests {
         let formats = crate::formats::FORMATS
             .iter()
             .map(|known| (known.name, format!("{}.", known.name), known.options));
-        for (name, begin, options) in connectors.chain(formats) {
+        let models = ("openai", String::new(), crate::openai::OPTIONS);
+        for (name, begin, options) in connectors.chain(formats).chain([models]) {
             for (at, list) in options.iter().enumerate() {
                 let marker = if at == 0 { name.to_owned() } else { format!("{name} {}", at + 1) };
                 lists.push((marker, begin.clone(), list));

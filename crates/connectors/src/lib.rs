@@ -23,6 +23,7 @@ mod jdbc;
 pub mod kafka;
 pub mod lookup;
 mod mysql;
+pub mod openai;
 pub mod options;
 mod pace;
 mod postgres;

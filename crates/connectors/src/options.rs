@@ -16,6 +16,8 @@ use crate::warnings::Warnings;
 pub struct Options<'a> {
     connector: &'a str,
     table: &'a str,
+    /// What that is the name of.
+    noun: &'static str,
     given: &'a BTreeMap<String, String>,
     /// What stands before each name.
     prefix: String,
@@ -71,7 +73,12 @@ impl<'a> Options<'a> {
     /// The options of a table with this connector.
     pub fn new(table: &'a str, connector: &'a str, given: &'a BTreeMap<String, String>) -> Self {
         let warnings = Warnings::default();
-        Self { connector, table, given, prefix: String::new(), known: Rc::default(), warnings }
+        Self { connector, table, noun: "table", given, prefix: String::new(), known: Rc::default(), warnings }
+    }
+
+    /// The options of a model with this provider.
+    pub(crate) fn of_model(model: &'a str, provider: &'a str, given: &'a BTreeMap<String, String>) -> Self {
+        Self { noun: "model", ..Self::new(model, provider, given) }
     }
 
     /// The same, with what a person should know of them going to `warnings`.
@@ -163,8 +170,8 @@ impl<'a> Options<'a> {
     pub fn required(&self, name: &str) -> Result<&'a str, ConnectorError> {
         self.get(name).ok_or_else(|| {
             ConnectorError::invalid(format!(
-                "One or more required options are missing for table `{}`.\n\nMissing required options are:\n\n{}{name}",
-                self.table, self.prefix
+                "One or more required options are missing for {} `{}`.\n\nMissing required options are:\n\n{}{name}",
+                self.noun, self.table, self.prefix
             ))
         })
     }
@@ -173,8 +180,8 @@ impl<'a> Options<'a> {
     pub fn invalid(&self, name: &str, value: &str, expected: &str) -> ConnectorError {
         let value = shown(name, value);
         ConnectorError::invalid(format!(
-            "Invalid value for option '{}{name}' of table `{}`: '{value}' is not {expected}",
-            self.prefix, self.table
+            "Invalid value for option '{}{name}' of {} `{}`: '{value}' is not {expected}",
+            self.prefix, self.noun, self.table
         ))
     }
 
@@ -244,8 +251,8 @@ impl<'a> Options<'a> {
         match self.given.get(name) {
             None => Ok(()),
             Some(value) => Err(ConnectorError::invalid(format!(
-                "Option '{name}' = '{value}' of table `{}` is not supported: {why}",
-                self.table
+                "Option '{name}' = '{value}' of {} `{}` is not supported: {why}",
+                self.noun, self.table
             ))),
         }
     }
@@ -271,12 +278,14 @@ impl<'a> Options<'a> {
             .declared
             .iter()
             .flat_map(|(begin, list)| list.iter().map(move |o| format!("{begin}{}", o.name)));
+        let connector = (self.noun == "table").then(|| "connector".to_owned());
         let supported: BTreeSet<String> =
-            declared.chain(known.asked.iter().cloned()).chain(["connector".to_owned()]).collect();
+            declared.chain(known.asked.iter().cloned()).chain(connector).collect();
         let supported: Vec<String> = supported.into_iter().collect();
         Err(ConnectorError::invalid(format!(
-            "Unsupported options found for '{}' (table `{}`).\n\nUnsupported options:\n\n{}\n\nSupported options:\n\n{}",
+            "Unsupported options found for '{}' ({} `{}`).\n\nUnsupported options:\n\n{}\n\nSupported options:\n\n{}",
             self.connector,
+            self.noun,
             self.table,
             unknown.join("\n"),
             supported.join("\n")

@@ -7,6 +7,7 @@ pub use streamkeeper_dataflow::config::{Config, JobSettings, ZOOKEEPER_QUORUM};
 use streamkeeper_dataflow::config::{Kind, Setting, ignored, setting};
 use streamkeeper_dataflow::key_group::MAX_MAX_PARALLELISM;
 
+use crate::models::{Asking, MAX_CONCURRENCY};
 use crate::udf::{java, python};
 use crate::zone::Zone;
 
@@ -24,6 +25,8 @@ const JAVA_FLINK_JARS: &str = "java.flink-jars";
 const JAVA_TIMEOUT: &str = "java.fn-execution.timeout";
 const JARS: &str = "pipeline.jars";
 const JOB_PARAMETERS: &str = "pipeline.global-job-parameters";
+const PREDICT_CONCURRENCY: &str = "table.exec.async-ml-predict.max-concurrent-operations";
+const PREDICT_TIMEOUT: &str = "table.exec.async-ml-predict.timeout";
 /// Rows that are held of a query that takes rows back.
 pub const MAX_RESULT_ROWS: &str = "sql-client.execution.max-table-result.rows";
 
@@ -112,6 +115,15 @@ pub const SETTINGS: &[Setting] = &[
     setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "how long such a function may take for a batch"),
     setting(JARS, Kind::Text, "", "jars with functions, as by `ADD JAR`, separated by `;`"),
     setting(JOB_PARAMETERS, Kind::Text, "", "what `getJobParameter` gives them: `key:value,key:'a,b'`"),
+    setting(
+        PREDICT_CONCURRENCY,
+        Kind::Integer(1, MAX_CONCURRENCY as i64),
+        "10",
+        "requests that each subtask of [ML_PREDICT](models.md) has on their way",
+    ),
+    setting(PREDICT_TIMEOUT, Kind::Duration, "3 min", "how long it waits for one row, with all retries"),
+    // Its rows stay in order.
+    ignored("table.exec.async-ml-predict.output-mode"),
     // Rows come in batches anyway, and each changes its result.
     ignored("table.exec.mini-batch.enabled"),
     ignored("table.exec.mini-batch.allow-latency"),
@@ -187,6 +199,12 @@ pub(crate) fn java(config: &Config, base_dir: &Path) -> java::Settings {
         parameters: pairs.flat_map(|(key, value)| [key, value].map(|part| part.trim().to_owned())).collect(),
         timeout: config.duration(JAVA_TIMEOUT).max(Duration::from_millis(1)),
     }
+}
+
+/// How models are asked.
+pub(crate) fn asking(config: &Config) -> Asking {
+    let concurrency = usize::try_from(config.integer(PREDICT_CONCURRENCY)).unwrap_or(1);
+    Asking { concurrency, timeout: config.duration(PREDICT_TIMEOUT) }
 }
 
 /// The parts of a list. Quotes keep the separator in a part, and go.

@@ -234,6 +234,12 @@ pub(crate) fn describe(plan: &Plan) -> String {
                 names(&plan.schema)
             )
         }
+        Node::Predict { text, how, .. } => format!(
+            "MLPredictTableFunction(invocation=[ML_PREDICT(MODEL {}, DESCRIPTOR({}))], select=[{}])",
+            how.model.name,
+            input[*text].name,
+            names(&plan.schema)
+        ),
         Node::ChangeCodes { read, .. } => {
             let function = if read.is_some() { "FROM_CHANGELOG" } else { "TO_CHANGELOG" };
             format!("ProcessTableFunction(invocation=[{function}], select=[{}])", names(&plan.schema))

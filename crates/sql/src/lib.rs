@@ -6,6 +6,7 @@ pub mod config;
 pub mod error;
 mod explain;
 pub mod expr;
+mod models;
 pub mod operators;
 mod optimizer;
 pub mod parser;

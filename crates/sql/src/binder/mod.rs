@@ -16,6 +16,7 @@ mod lateral;
 mod match_recognize;
 mod order;
 mod over;
+mod predict;
 mod qualify;
 pub(crate) mod record;
 pub(crate) mod scope;

@@ -30,7 +30,8 @@ impl Binder<'_> {
             "CUMULATE" => &["DATA", "TIMECOL", "STEP", "SIZE", "OFFSET"],
             "SESSION" => &["DATA", "TIMECOL", "GAP"],
             "FROM_CHANGELOG" | "TO_CHANGELOG" => return self.changelog_function(&function, args, span),
-            "ML_PREDICT" | "ML_EVALUATE" | "VECTOR_SEARCH" => {
+            "ML_PREDICT" => return self.predict(args, span),
+            "ML_EVALUATE" | "VECTOR_SEARCH" => {
                 return Err(SqlError::unsupported(format!("The table function {function}"), span));
             }
             _ => return Err(self.no_table_function(name)),

@@ -19,6 +19,7 @@ use super::functions::{Kernel, kernel};
 use super::infer::{FunctionError, built};
 use super::tree::operands;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock, membership};
+use crate::models::Models;
 use crate::planning::{self, spend_bytes};
 use crate::udf::{UserFunction, UserFunctions};
 use crate::zone::Zone;
@@ -36,6 +37,8 @@ pub struct EvalContext {
     pub database: String,
     /// What statements can call beside the built-in functions.
     pub functions: UserFunctions,
+    /// What ML_PREDICT can ask.
+    pub models: Models,
 }
 
 impl EvalContext {
@@ -43,8 +46,8 @@ impl EvalContext {
     pub fn new(time_zone: impl Into<Zone>) -> Self {
         let time_zone = time_zone.into();
         let query_start_ms = chrono::Utc::now().timestamp_millis();
-        let functions = UserFunctions::default();
-        Self { time_zone, query_start_ms, streaming: true, database: String::new(), functions }
+        let (functions, models) = Default::default();
+        Self { time_zone, query_start_ms, streaming: true, database: String::new(), functions, models }
     }
 
     pub(crate) fn now_ms(&self) -> i64 {

@@ -26,6 +26,7 @@ pub mod materialized;
 pub mod normalize;
 mod open_windows;
 pub mod over;
+pub(crate) mod predict;
 pub(crate) mod project;
 pub mod rank;
 pub(crate) mod row_kind;

@@ -82,6 +82,9 @@ fn own(node: &Node) -> String {
         Node::Unnest { collection, outer, with_ordinality, .. } => {
             format!("Unnest {} {outer} {with_ordinality}", expression(collection))
         }
+        Node::Predict { text, how, .. } => {
+            format!("Predict {text} {} {}", quoted(&how.model.name), fields_text(&how.model.output))
+        }
         Node::ChangeCodes { read, codes, .. } => {
             let codes = list(codes.iter().map(|(code, kind)| format!("{} {kind}", quoted(code))));
             format!("ChangeCodes {read:?} {codes}")

@@ -175,6 +175,7 @@ fn state(plan: &Plan, inputs: &[Relation]) -> Option<String> {
             let (order, rows) = (sort_keys(order), rows(input, &inputs[0]));
             Some(format!("{rows} {} {order} {offset} {fetch:?}", changelog::is_changelog(input)))
         }
+        Node::Predict { how, .. } => Some(quoted(&how.model.name)),
         _ => None,
     }
 }
@@ -333,6 +334,9 @@ fn over(plan: &Plan, inputs: &[Relation]) -> Relation {
             (format!("{} {offset} {fetch:?}", sort_keys(order)), String::new())
         }
         Node::Unnest { collection, .. } => (term(collection, &columns), String::new()),
+        Node::Predict { text, how, .. } => {
+            (format!("{} {}", quoted(&how.model.name), columns[*text]), String::new())
+        }
         Node::ChangeCodes { read, codes, .. } => {
             match read {
                 Some(read) => drop(columns.remove(*read)),
@@ -375,6 +379,7 @@ fn kind(node: &Node) -> &'static str {
         Node::LookupJoin { .. } => "LookupJoin",
         Node::Deduplicate { .. } => "Deduplicate",
         Node::Unnest { .. } => "Unnest",
+        Node::Predict { .. } => "Predict",
         Node::ChangeCodes { .. } => "ChangeCodes",
         Node::Union { .. } => "Union",
         Node::Sort { .. } => "Sort",

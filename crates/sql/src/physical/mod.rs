@@ -13,6 +13,7 @@ mod meaning;
 mod named_keys;
 mod operators;
 mod over;
+mod predict;
 mod pushed;
 mod share;
 mod sort;

@@ -216,6 +216,7 @@ impl Builder<'_> {
             Node::Unnest { input, collection, outer, with_ordinality } => {
                 self.unnest(plan, input, collection, *outer, *with_ordinality, need_before)
             }
+            Node::Predict { input, text, how } => self.predict(plan, input, *text, how),
             Node::Sort { input, order, offset, fetch } => self.sort(plan, input, order, *offset, *fetch),
             Node::Union { inputs } => self.union(plan, inputs, changes, need_before),
             Node::RowNumber { function, .. } => Err(SqlError::validation(

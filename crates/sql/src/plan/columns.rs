@@ -62,6 +62,7 @@ impl Plan {
             | Node::LookupJoin { .. }
             | Node::Deduplicate { .. }
             | Node::Unnest { .. }
+            | Node::Predict { .. }
             | Node::Sort { .. } => {
                 let passed = self.node.operands().iter().map(|operand| operand.schema.len()).sum();
                 (0..passed).map(|at| vec![at]).collect()
@@ -171,6 +172,7 @@ impl Node {
                 of_both.chain([Read::Column(0, left_time)]).chain(of_right).collect()
             }
             Self::Unnest { collection, .. } => vec![Read::Expression(collection)],
+            Self::Predict { text, .. } => vec![Read::Column(0, text)],
             Self::ChangeCodes { .. } => vec![Read::All],
             Self::Sort { order, .. } => columns(sorted(order)),
         }
@@ -189,6 +191,7 @@ impl Node {
             | Self::Calc { .. }
             | Self::LookupJoin { .. }
             | Self::Unnest { .. }
+            | Self::Predict { .. }
             | Self::ChangeCodes { .. } => Reach::Row,
             Self::Aggregate { keys, .. }
             | Self::WindowAggregate { keys, .. }

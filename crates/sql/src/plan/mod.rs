@@ -22,6 +22,7 @@ use self::pattern::Pattern;
 pub(crate) use self::table::Table;
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, and_all, call};
+use crate::models::Prediction;
 use crate::operators::change_codes::Codes;
 use crate::operators::spec::{
     AggregateCall, AggregateFunction, Frame, JoinKind, SortKey, WindowKind, WindowProperty,
@@ -203,6 +204,8 @@ pub(crate) enum Node {
     Deduplicate { input: Box<Plan>, keys: Vec<usize>, time: usize, first: bool },
     /// Appends the elements of a collection.
     Unnest { input: Box<Plan>, collection: ScalarExpr, outer: bool, with_ordinality: bool },
+    /// Appends what a model makes of the column `text`: a row for each of its results.
+    Predict { input: Box<Plan>, text: usize, how: Prediction },
     /// Row kinds as texts: taken from the column `read`, which goes, or put into a new first one.
     ChangeCodes { input: Box<Plan>, read: Option<usize>, codes: Codes },
     /// All rows of all inputs.
@@ -346,6 +349,7 @@ macro_rules! operands {
             | Node::WindowRank { input, .. }
             | Node::Deduplicate { input, .. }
             | Node::Unnest { input, .. }
+            | Node::Predict { input, .. }
             | Node::ChangeCodes { input, .. }
             | Node::Sort { input, .. } => vec![input],
             Node::Join { left, right, .. }

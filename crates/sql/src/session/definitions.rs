@@ -119,7 +119,13 @@ impl Session {
         let functions = self.context().functions;
         databases.remove(DEFAULT_DATABASE);
         let database = |name| format!("CREATE DATABASE {}", ObjectPath::quoted_database(name));
-        databases.into_iter().map(database).chain(functions.statements()).chain(body).collect()
+        databases
+            .into_iter()
+            .map(database)
+            .chain(functions.statements())
+            .chain(self.models.statements())
+            .chain(body)
+            .collect()
     }
 }
 

@@ -44,6 +44,7 @@ use crate::catalog::{Catalog, CatalogTable, ObjectPath};
 use crate::config::{self, Config, RUNTIME_MODE, ZOOKEEPER_QUORUM};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, ScalarExpr};
+use crate::models::Models;
 use crate::optimizer::optimize;
 use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
 use crate::physical::{
@@ -138,6 +139,7 @@ pub struct Session {
     open_set: Option<Vec<Insert>>,
     found: Mutex<Found>,
     functions: UserFunctions,
+    models: Models,
     /// Those of the statement before: their workers go on while the configuration is the same.
     languages: Mutex<Languages>,
     /// What relative paths are relative to.
@@ -176,6 +178,7 @@ impl Session {
             open_set: None,
             found: Mutex::default(),
             functions: UserFunctions::default(),
+            models: Models::default(),
             languages: Mutex::default(),
             base_dir: PathBuf::new(),
             script_dir: None,
@@ -320,6 +323,16 @@ impl Session {
             Statement::Drop(drop) if drop.kind == DropKind::Function => {
                 self.functions.drop(drop).and_then(|()| done())
             }
+            Statement::CreateModel(create) => self.models.create(create).and_then(|()| done()),
+            Statement::Drop(drop) if drop.kind == DropKind::Model => {
+                self.models.drop(drop).and_then(|()| done())
+            }
+            Statement::Show(show) if matches!(show.kind, ShowKind::Models | ShowKind::CreateModel) => {
+                show::models(show, &self.models)
+            }
+            Statement::Describe { object: DescribeObject::Model, name, .. } => {
+                Ok(show::describe_model(&*self.models.find(name)?))
+            }
             Statement::Drop(drop) => self.catalog.drop(drop).and_then(|()| done()),
             Statement::AlterTable { if_exists, name, operation } => {
                 self.catalog.alter_table(name, *if_exists, operation).and_then(|()| done())
@@ -389,13 +402,21 @@ impl Session {
         let mut found = found(&self.found);
         found.lookups.clear();
         found.files.clear();
+        self.models.forget_used();
     }
 
     fn context(&self) -> EvalContext {
         let streaming = !config::is_batch(&self.config);
         let functions = self.functions.running_in(self.languages());
         let database = self.catalog.current_database().to_owned();
-        EvalContext { streaming, functions, database, ..EvalContext::new(config::time_zone(&self.config)) }
+        let models = self.models.asked(config::asking(&self.config));
+        EvalContext {
+            streaming,
+            functions,
+            models,
+            database,
+            ..EvalContext::new(config::time_zone(&self.config))
+        }
     }
 
     fn languages(&self) -> Languages {
@@ -605,11 +626,12 @@ fn unsupported(statement: &Statement) -> SqlError {
     let (construct, span) = match statement {
         Statement::CreateMaterializedTable(create) => ("CREATE MATERIALIZED TABLE", create.table.name.span()),
         Statement::CreateCatalog { name, .. } => ("CREATE CATALOG", name.span),
-        Statement::CreateModel(create) => ("CREATE MODEL", create.name.span()),
         Statement::AlterCatalog { name, .. } => ("ALTER CATALOG", name.span),
         Statement::AlterMaterializedTable { name, .. } => ("ALTER MATERIALIZED TABLE", name.span()),
         Statement::UseModules(names) => ("USE MODULES", names.first().map_or(Span::empty(), |n| n.span)),
-        Statement::Describe { name, .. } => ("DESCRIBE of anything but a table or function", name.span()),
+        Statement::Describe { name, .. } => {
+            ("DESCRIBE of anything but a table, function or model", name.span())
+        }
         Statement::LoadModule { name, .. } => ("LOAD MODULE", name.span),
         Statement::UnloadModule(name) => ("UNLOAD MODULE", name.span),
         Statement::Analyze { table, .. } => ("ANALYZE TABLE", table.span()),

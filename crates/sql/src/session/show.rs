@@ -11,6 +11,7 @@ use super::StatementResult;
 use crate::catalog::{Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DescribeRow};
 use crate::config::Config;
 use crate::error::SqlError;
+use crate::models::{Model, Models};
 use crate::parser::{Show, ShowKind, ShowLike};
 
 type Result<T> = std::result::Result<T, SqlError>;
@@ -33,6 +34,33 @@ pub(super) fn functions(show: &Show, of_user: impl Iterator<Item = String>) -> S
     }
     names.retain(|name| show.like.as_ref().is_none_or(|like| matches(like, name)));
     table(&["function name"], names.into_iter().map(|name| vec![name]).collect())
+}
+
+/// `SHOW MODELS` and `SHOW CREATE MODEL`.
+pub(super) fn models(show: &Show, models: &Models) -> Result<StatementResult> {
+    if let (ShowKind::CreateModel, Some(name)) = (show.kind, &show.name) {
+        let mut definition = models.find(name)?.definition.clone();
+        definition.options.iter_mut().for_each(|(name, value)| *value = shown(name, value));
+        return Ok(StatementResult::Text(definition.to_string()));
+    }
+    let names = models.names().filter(|name| show.like.as_ref().is_none_or(|like| matches(like, name)));
+    Ok(table(&["model name"], names.map(|name| vec![name.clone()]).collect()))
+}
+
+/// `DESCRIBE MODEL`.
+pub(super) fn describe_model(model: &Model) -> StatementResult {
+    let columns =
+        model.input.iter().map(|field| (field, true)).chain(model.output.iter().map(|field| (field, false)));
+    let word = |is: bool| is.to_string().to_uppercase();
+    let rows = columns.map(|(field, is_input)| {
+        vec![
+            field.name.clone(),
+            field.data_type.kind.to_string(),
+            word(field.data_type.nullable),
+            word(is_input),
+        ]
+    });
+    table(&["name", "type", "null", "is input"], rows.collect())
 }
 
 pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {

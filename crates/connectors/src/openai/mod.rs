@@ -1,0 +1,292 @@
+//! Flink's model provider `openai`: chat completions and embeddings, of any server that speaks as OpenAI's does.
+//!
+//! - here: a model's options, what is sent for a text, and the columns that replies make
+//! - `ask`: one text on its way, and what the server's answers mean
+
+mod ask;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arrow::array::{
+    ArrayRef, Int32Array, ListArray, ListBuilder, MapBuilder, MapFieldNames, StringArray, StringBuilder,
+};
+use arrow::datatypes::Float32Type;
+use serde_json::{Value, json};
+use streamkeeper_net::blocking::Uri;
+
+pub use self::ask::{Asked, Asker, Failure, Prediction, Reply};
+use crate::ConnectorError;
+use crate::declared::{Declared, choice, needless, secret, text};
+use crate::options::Options;
+use crate::schema::{DataType, Field, TypeKind};
+
+pub(crate) const OPTIONS: &[&[Declared]] = &[
+    &[
+        text("provider", "required", "`openai`"),
+        text("endpoint", "required", "the whole URL, which ends with `/chat/completions` or `/embeddings`"),
+        secret("api-key", "required", "sent as `Authorization: Bearer …`"),
+        text("model", "required", "its name there"),
+        choice(
+            "error-handling-strategy",
+            &["RETRY", "FAILOVER", "IGNORE"],
+            "a request that fails is sent again, fails the task, or leaves its row out",
+        ),
+        text("retry-num", "100", "how often it is sent again, within the timeout"),
+        choice("retry-fallback-strategy", &["FAILOVER", "IGNORE"], "when that has not helped"),
+        text(
+            "budget.total",
+            "no limit",
+            "tokens that one call of ML_PREDICT may use in all; an addition to Flink",
+        ),
+        text("budget.per-minute", "no limit", "tokens that it may use in a minute; an addition to Flink"),
+        needless("task"),
+        needless("context-overflow-action"),
+    ],
+    &[
+        text("system-prompt", "`You are a helpful assistant.`", ""),
+        text("temperature", "the server's", ""),
+        text("top-p", "the server's", ""),
+        text("presence-penalty", "the server's", ""),
+        text("max-tokens", "the server's", "of an answer"),
+        text("stop", "none", "texts at which an answer ends, separated by commas"),
+        text("n", "1", "answers for each row; each gives a row"),
+        text("seed", "none", ""),
+        text("response-format", "the server's", "`text` or `json_object`"),
+        text("dimension", "the server's", "of embeddings"),
+    ],
+];
+/// Names that Flink still takes, and today's.
+const OLDER_NAMES: [(&str, &str); 3] =
+    [("systemPrompt", "system-prompt"), ("topP", "top-p"), ("maxTokens", "max-tokens")];
+
+/// How many tokens may be used, as the server counts them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Budget {
+    /// In all.
+    pub total: Option<u64>,
+    /// In a minute.
+    pub per_minute: Option<u64>,
+}
+
+/// What a column of the output has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Gives {
+    Prediction,
+    Error,
+    Status,
+    Headers,
+}
+
+/// A model whose definition is right.
+pub struct Model {
+    endpoint: Uri,
+    api_key: String,
+    /// A request without its text.
+    request: Value,
+    /// `None`: it gives embeddings.
+    system_prompt: Option<String>,
+    retries: u32,
+    /// A request that has failed for good fails no job.
+    ignores: bool,
+    output: Vec<Gives>,
+    /// How much may be asked.
+    pub budget: Budget,
+}
+
+impl Model {
+    /// The model `name` with these columns; of each of the output it is told whether it is METADATA.
+    ///
+    /// # Errors
+    /// What is wrong with its options or columns.
+    pub fn new(
+        name: &str,
+        given: &BTreeMap<String, String>,
+        input: &[Field],
+        output: &[(Field, bool)],
+    ) -> Result<Self, ConnectorError> {
+        let todays = |key: &String| {
+            let older = OLDER_NAMES.iter().find(|(older, _)| older == key);
+            older.map_or_else(|| key.clone(), |(_, name)| (*name).to_owned())
+        };
+        let given = given.iter().map(|(key, value)| (todays(key), value.clone())).collect();
+        let options = Options::of_model(name, "openai", &given);
+        options.declare("", OPTIONS);
+        let provider = options.required("provider")?;
+        if !provider.eq_ignore_ascii_case("openai") {
+            return Err(options.invalid("provider", provider, "'openai', the only provider here"));
+        }
+        options
+            .refuse("max-context-size", "tokens are not counted here; cut the text, as by LEFT(text, n)")?;
+        let url = options.required("endpoint")?;
+        let endpoint =
+            url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
+        let is_for =
+            |end| endpoint.as_ref().is_some_and(|url| url.path().trim_end_matches('/').ends_with(end));
+        let (is_chat, embeds) = (is_for("/chat/completions"), is_for("/embeddings"));
+        let endpoint = endpoint.filter(|_| is_chat || embeds).ok_or_else(|| {
+            options.invalid("endpoint", url, "a URL that ends with /chat/completions or /embeddings")
+        })?;
+        let api_key = options.required("api-key")?.trim().to_owned();
+        if !api_key.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(ConnectorError::invalid(format!(
+                "'api-key' of model `{name}` has characters that no key has"
+            )));
+        }
+        let strategy = one_of(&options, "error-handling-strategy", &["RETRY", "FAILOVER", "IGNORE"])?;
+        let fallback = one_of(&options, "retry-fallback-strategy", &["FAILOVER", "IGNORE"])?;
+        let retries = options.number("retry-num")?.unwrap_or(100);
+        let tokens =
+            |name| Ok::<_, ConnectorError>(options.number::<std::num::NonZeroU64>(name)?.map(u64::from));
+        let prompt = options.get("system-prompt").unwrap_or("You are a helpful assistant.");
+        let model = Self {
+            endpoint,
+            api_key,
+            request: request(&options, is_chat)?,
+            system_prompt: is_chat.then(|| prompt.to_owned()),
+            retries: if strategy == Some("FAILOVER") || strategy == Some("IGNORE") { 0 } else { retries },
+            ignores: strategy.filter(|strategy| *strategy != "RETRY").or(fallback) == Some("IGNORE"),
+            output: columns(input, output, is_chat)
+                .map_err(|reason| ConnectorError::invalid(format!("Model `{name}` {reason}")))?,
+            budget: Budget { total: tokens("budget.total")?, per_minute: tokens("budget.per-minute")? },
+        };
+        options.finish()?;
+        Ok(model)
+    }
+
+    /// What is sent for a text.
+    fn body(&self, text: &str) -> String {
+        let mut request = self.request.clone();
+        match &self.system_prompt {
+            Some(prompt) => {
+                request["messages"] =
+                    json!([{"role": "system", "content": prompt}, {"role": "user", "content": text}]);
+            }
+            None => request["input"] = text.into(),
+        }
+        request.to_string()
+    }
+
+    /// Whether a row is left out, or given with its error, when its request has failed for good; otherwise the task fails.
+    pub fn ignores_failures(&self) -> bool {
+        self.ignores
+    }
+
+    /// The rows that replies give: of each the place of its reply, and the columns of the output.
+    pub fn rows(&self, replies: &[Reply]) -> (Vec<u32>, Vec<ArrayRef>) {
+        let tells_errors = self.output.len() > 1;
+        let (mut places, mut rows) = (Vec::new(), Vec::new());
+        for (place, reply) in (0..).zip(replies) {
+            match &reply.predictions {
+                Ok(predictions) => rows.extend(predictions.iter().map(Ok)),
+                Err(failure) => rows.extend(tells_errors.then_some(Err(failure))),
+            }
+            places.resize(rows.len(), place);
+        }
+        let (predictions, failures) =
+            (|| rows.iter().map(|row| row.ok()), || rows.iter().map(|row| row.err()));
+        let column = |gives: &Gives| -> ArrayRef {
+            match gives {
+                Gives::Prediction if self.system_prompt.is_some() => {
+                    Arc::new(StringArray::from_iter(predictions().map(|prediction| prediction?.text())))
+                }
+                Gives::Prediction => Arc::new(ListArray::from_iter_primitive::<Float32Type, _, _>(
+                    predictions().map(|prediction| Some(prediction?.vector()?.iter().copied().map(Some))),
+                )),
+                Gives::Error => {
+                    Arc::new(StringArray::from_iter(failures().map(|failure| Some(&failure?.reason))))
+                }
+                Gives::Status => {
+                    Arc::new(Int32Array::from_iter(failures().map(|failure| failure?.status.map(i32::from))))
+                }
+                Gives::Headers => headers(failures()),
+            }
+        };
+        (places, self.output.iter().map(column).collect())
+    }
+}
+
+fn one_of(
+    options: &Options,
+    name: &str,
+    values: &[&'static str],
+) -> Result<Option<&'static str>, ConnectorError> {
+    let Some(given) = options.get(name) else { return Ok(None) };
+    let known = values.iter().find(|value| value.eq_ignore_ascii_case(given));
+    known
+        .map(|value| Some(*value))
+        .ok_or_else(|| options.invalid(name, given, &format!("one of {}", values.join(", "))))
+}
+
+/// What each request has, by the names of the API.
+fn request(options: &Options, is_chat: bool) -> Result<Value, ConnectorError> {
+    let model = options.required("model")?;
+    let (mut chat, mut embedding) =
+        (json!({"model": model}), json!({"model": model, "encoding_format": "float"}));
+    for name in ["temperature", "top-p", "presence-penalty"] {
+        if let Some(value) = options.number::<f64>(name)? {
+            chat[name.replace('-', "_")] = value.into();
+        }
+    }
+    for name in ["max-tokens", "n", "seed"] {
+        if let Some(value) = options.number::<i64>(name)? {
+            chat[name.replace('-', "_")] = value.into();
+        }
+    }
+    if let Some(stop) = options.get("stop") {
+        chat["stop"] = stop.split(',').collect();
+    }
+    if let Some(format) = one_of(options, "response-format", &["text", "json_object"])? {
+        chat["response_format"] = json!({"type": format});
+    }
+    if let Some(dimension) = options.number::<u32>("dimension")? {
+        embedding["dimensions"] = dimension.into();
+    }
+    Ok(if is_chat { chat } else { embedding })
+}
+
+/// What each column of the output has; or what the model should have instead.
+fn columns(input: &[Field], output: &[(Field, bool)], is_chat: bool) -> Result<Vec<Gives>, String> {
+    let list = |element: DataType| DataType::from(TypeKind::Array(Box::new(element)));
+    if !matches!(input, [field] if field.data_type.kind == DataType::string().kind) {
+        return Err("needs one INPUT column, a STRING".into());
+    }
+    let prediction = if is_chat { DataType::string() } else { list(TypeKind::Float.into()) };
+    let wanted = format!("needs one OUTPUT column that is no METADATA, of the type {prediction}");
+    let headers = TypeKind::Map(Box::new(DataType::string()), Box::new(list(DataType::string())));
+    let metadata = [
+        ("error-string", Gives::Error, DataType::string()),
+        ("http-status-code", Gives::Status, TypeKind::Int.into()),
+        ("http-headers-map", Gives::Headers, headers.into()),
+    ];
+    let gives = |(field, is_metadata): &(Field, bool)| {
+        if !is_metadata {
+            return (field.data_type == prediction)
+                .then_some(Gives::Prediction)
+                .ok_or_else(|| wanted.clone());
+        }
+        let known =
+            metadata.iter().find(|(name, _, data_type)| *name == field.name && *data_type == field.data_type);
+        known.map(|(_, gives, _)| *gives).ok_or_else(|| {
+            let all: Vec<_> =
+                metadata.iter().map(|(name, _, data_type)| format!("`{name}` {data_type}")).collect();
+            format!("has the METADATA `{}` {}; there are: {}", field.name, field.data_type, all.join(", "))
+        })
+    };
+    let all: Vec<Gives> = output.iter().map(gives).collect::<Result<_, _>>()?;
+    if all.iter().filter(|gives| **gives == Gives::Prediction).count() == 1 { Ok(all) } else { Err(wanted) }
+}
+
+fn headers<'a>(failures: impl Iterator<Item = Option<&'a Failure>>) -> ArrayRef {
+    let names = MapFieldNames { entry: "entries".into(), key: "key".into(), value: "value".into() };
+    let mut maps = MapBuilder::new(Some(names), StringBuilder::new(), ListBuilder::new(StringBuilder::new()));
+    for failure in failures {
+        let answered = failure.filter(|failure| failure.status.is_some());
+        for (name, values) in answered.iter().flat_map(|failure| &failure.headers) {
+            maps.keys().append_value(name);
+            maps.values().append_value(values.iter().map(Some));
+        }
+        maps.append(answered.is_some()).expect("each key has got a value");
+    }
+    Arc::new(maps.finish())
+}

@@ -1,0 +1,100 @@
+//! `ML_PREDICT(TABLE t, MODEL m, DESCRIPTOR(text), MAP['timeout', '1 min'])`: the columns of the table, and those that the model gives.
+
+use sqlparser::ast::{self, FunctionArg, ObjectName, Spanned};
+use sqlparser::tokenizer::Span;
+use streamkeeper_dataflow::config::parse_duration;
+
+use super::Binder;
+use super::window::{arguments, descriptor};
+use crate::error::SqlError;
+use crate::expr::types::is_string;
+use crate::models::{Asking, MAX_CONCURRENCY, Prediction};
+use crate::parser;
+use crate::plan::{Column, Node, Plan};
+
+const FUNCTION: &str = "ML_PREDICT";
+
+impl Binder<'_> {
+    pub(super) fn predict(&mut self, args: &[FunctionArg], span: Span) -> Result<Plan, SqlError> {
+        let given = arguments(FUNCTION, &["INPUT", "MODEL", "ARGS", "CONFIG"], args)?;
+        let usage = || {
+            SqlError::validation(format!("{FUNCTION} takes TABLE t, MODEL m and DESCRIPTOR(column)"), span)
+        };
+        let (input, partition) = self.table_argument(given[0].ok_or_else(usage)?, None, FUNCTION)?;
+        let model = self.ctx.models.find(&given[1].and_then(model_name).ok_or_else(usage)?)?;
+        let name = given[2].and_then(descriptor).filter(|_| partition.is_empty()).ok_or_else(usage)?;
+        let wrong =
+            |what: String| SqlError::validation(format!("The column '{}' {what}", name.value), name.span);
+        let text = input.schema.iter().position(|column| column.name == name.value);
+        let text = text.ok_or_else(|| wrong(format!("is not in the table of {FUNCTION}")))?;
+        let data_type = &input.schema[text].data_type;
+        if !is_string(&data_type.kind) {
+            return Err(wrong(format!("is {data_type}, but model `{}` takes a STRING", model.name)));
+        }
+        let asking = given[3]
+            .map_or(Ok(self.ctx.models.asking), |config| configured(self.ctx.models.asking, config))?;
+        let mut schema = input.schema.clone();
+        for field in &model.output {
+            // As in Flink, a name that is taken gets a number.
+            let mut names =
+                std::iter::once(field.name.clone()).chain((0..).map(|at| format!("{}{at}", field.name)));
+            let name = names.find(|name| schema.iter().all(|column| column.name != *name));
+            schema.push(Column::new(name.unwrap_or_default(), field.data_type.clone()));
+        }
+        let node = Node::Predict { input: Box::new(input), text, how: Prediction { model, asking } };
+        Ok(Plan { node, schema })
+    }
+}
+
+/// The name in `MODEL m`.
+fn model_name(arg: &ast::Expr) -> Option<ObjectName> {
+    let ast::Expr::Prefixed { prefix, value } = arg else { return None };
+    let parts = match &**value {
+        ast::Expr::Identifier(name) => vec![name.clone()],
+        ast::Expr::CompoundIdentifier(parts) => parts.clone(),
+        _ => return None,
+    };
+    prefix.value.eq_ignore_ascii_case("MODEL").then(|| ObjectName::from(parts))
+}
+
+/// `asking` with what a call's `MAP[…]` says.
+fn configured(mut asking: Asking, config: &ast::Expr) -> Result<Asking, SqlError> {
+    let wrong = |message: String| SqlError::validation(message, config.span());
+    let text = |element: &ast::Expr| match element {
+        ast::Expr::Value(value) => value.value.clone().into_string(),
+        _ => None,
+    };
+    let texts = parser::map_elements(config)
+        .and_then(|elements| elements.iter().map(text).collect::<Option<Vec<_>>>());
+    let texts = texts.filter(|texts| texts.len() % 2 == 0);
+    let texts = texts.ok_or_else(|| {
+        wrong(format!("{FUNCTION} takes its options as MAP['key', 'value', …] of literals"))
+    })?;
+    for entry in texts.chunks_exact(2) {
+        let (key, value) = (entry[0].as_str(), entry[1].as_str());
+        let is_one_of =
+            |values: [&str; 2]| values.iter().any(|known| known.eq_ignore_ascii_case(value)).then_some(());
+        let (taken, expected) = match key {
+            "max-concurrent-operations" => {
+                let number = value.parse().ok().filter(|number| (1..=MAX_CONCURRENCY).contains(number));
+                (number.map(|number| asking.concurrency = number), format!("1 to {MAX_CONCURRENCY}"))
+            }
+            "timeout" => {
+                let time = parse_duration(value).ok().filter(|time| !time.is_zero());
+                (time.map(|time| asking.timeout = time), "a time, such as '30 s'".to_owned())
+            }
+            // Rows are always asked for together, and stay in order.
+            "async" => (is_one_of(["true", "false"]), "'true' or 'false'".to_owned()),
+            "output-mode" => {
+                (is_one_of(["ORDERED", "ALLOW_UNORDERED"]), "ORDERED or ALLOW_UNORDERED".to_owned())
+            }
+            _ => {
+                return Err(wrong(format!(
+                    "{FUNCTION} has no option '{key}'; it has async, max-concurrent-operations, output-mode and timeout"
+                )));
+            }
+        };
+        taken.ok_or_else(|| wrong(format!("'{key}' of {FUNCTION} is '{value}', not {expected}")))?;
+    }
+    Ok(asking)
+}

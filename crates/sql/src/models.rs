@@ -1,0 +1,144 @@
+//! Models: what CREATE MODEL makes, and ML_PREDICT asks. As functions, they are the session's, whichever database their name has.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use sqlparser::ast::{ObjectName, Spanned};
+use streamkeeper_connectors::openai;
+use streamkeeper_connectors::schema::Field;
+
+use crate::error::{ErrorKind, SqlError};
+use crate::parser::{ColumnDef, ColumnKind, CreateModel, Drop};
+
+/// No more requests of a subtask are on their way: each has a connection.
+pub(crate) const MAX_CONCURRENCY: usize = 1_000;
+
+/// One model.
+pub(crate) struct Model {
+    pub(crate) name: String,
+    pub(crate) definition: CreateModel,
+    pub(crate) input: Vec<Field>,
+    pub(crate) output: Vec<Field>,
+    pub(crate) provided: Arc<openai::Model>,
+}
+
+/// Without its key.
+impl std::fmt::Debug for Model {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Model").field(&self.name).finish()
+    }
+}
+
+/// How a model is asked.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Asking {
+    /// Requests at a time, of each subtask.
+    pub(crate) concurrency: usize,
+    /// For one row, with its retries.
+    pub(crate) timeout: Duration,
+}
+
+impl Default for Asking {
+    fn default() -> Self {
+        Self { concurrency: 10, timeout: Duration::from_secs(180) }
+    }
+}
+
+/// A call of ML_PREDICT.
+#[derive(Debug, Clone)]
+pub(crate) struct Prediction {
+    pub(crate) model: Arc<Model>,
+    pub(crate) asking: Asking,
+}
+
+/// The models of a session, by name. A copy is cheap.
+#[derive(Debug, Clone, Default)]
+pub struct Models {
+    named: Arc<BTreeMap<String, Arc<Model>>>,
+    /// Those that the current statement has named: no other job gets their keys.
+    used: Arc<Mutex<BTreeSet<String>>>,
+    /// Unless a call says otherwise.
+    pub(crate) asking: Asking,
+}
+
+impl Models {
+    /// The same, asked so.
+    pub(crate) fn asked(&self, asking: Asking) -> Self {
+        Self { asking, ..self.clone() }
+    }
+
+    /// CREATE MODEL.
+    pub(crate) fn create(&mut self, create: &CreateModel) -> Result<(), SqlError> {
+        let (name, span) = (last(&create.name), create.name.span());
+        if self.named.contains_key(&name) {
+            let refused = SqlError::catalog(format!("model `{name}` exists already")).at(span);
+            return if create.if_not_exists { Ok(()) } else { Err(refused) };
+        }
+        let column = |column: &ColumnDef| {
+            let (type_name, is_metadata) = match &column.kind {
+                ColumnKind::Physical(data_type) => (data_type, false),
+                ColumnKind::Metadata { data_type, key: None, .. } => (data_type, true),
+                _ => return Err(SqlError::unsupported("AS and METADATA FROM in a model", column.name.span)),
+            };
+            Ok((Field::new(column.name.value.clone(), type_name.data_type.clone()), is_metadata))
+        };
+        let columns = |columns: &[ColumnDef]| columns.iter().map(column).collect::<Result<Vec<_>, _>>();
+        let fields =
+            |columns: Vec<(Field, bool)>| columns.into_iter().map(|(field, _)| field).collect::<Vec<_>>();
+        let (input, output) = (fields(columns(&create.input)?), columns(&create.output)?);
+        let provided = openai::Model::new(&name, &create.options.iter().cloned().collect(), &input, &output);
+        let provided =
+            provided.map_err(|e| SqlError::new(ErrorKind::Configuration, e.to_string()).at(span))?;
+        let (definition, output) = (create.clone(), fields(output));
+        let model = Model { name: name.clone(), definition, input, output, provided: Arc::new(provided) };
+        Arc::make_mut(&mut self.named).insert(name, Arc::new(model));
+        Ok(())
+    }
+
+    /// DROP MODEL.
+    pub(crate) fn drop(&mut self, drop: &Drop) -> Result<(), SqlError> {
+        match Arc::make_mut(&mut self.named).remove(&last(&drop.name)) {
+            None if !drop.if_exists => Err(missing(&drop.name)),
+            _ => Ok(()),
+        }
+    }
+
+    /// The names, in order.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
+        self.named.keys()
+    }
+
+    pub(crate) fn find(&self, name: &ObjectName) -> Result<Arc<Model>, SqlError> {
+        let model = self.named.get(&last(name)).ok_or_else(|| missing(name))?;
+        self.used().insert(model.name.clone());
+        Ok(Arc::clone(model))
+    }
+
+    /// Another statement begins.
+    pub(crate) fn forget_used(&self) {
+        self.used().clear();
+    }
+
+    /// The statements that make the models which were found since then.
+    pub(crate) fn statements(&self) -> Vec<String> {
+        let used = self.used();
+        let models = used.iter().filter_map(|name| self.named.get(name));
+        models
+            .map(|model| CreateModel { if_not_exists: true, ..model.definition.clone() }.to_string())
+            .collect()
+    }
+
+    fn used(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn last(name: &ObjectName) -> String {
+    let ident = name.0.last().and_then(|part| part.as_ident());
+    ident.map_or_else(|| name.to_string(), |ident| ident.value.clone())
+}
+
+fn missing(name: &ObjectName) -> SqlError {
+    SqlError::catalog(format!("model `{name}` does not exist")).at(name.span())
+}

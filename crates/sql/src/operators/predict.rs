@@ -1,0 +1,301 @@
+//! ML_PREDICT: each row with what a model makes of its text. Many are asked for at a time.
+//!
+//! Invariants: rows and watermarks leave in the order in which they came; no row is on its way when a checkpoint passes, so the only state is
+//! how many tokens were used. It is to be the first operator of its task, which is what is asked whether it wants input.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
+use arrow::compute::take_record_batch;
+use arrow::datatypes::SchemaRef;
+use streamkeeper_connectors::openai::{Asked, Asker, Model, Reply};
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+/// Name and form of the state.
+const USED: (&str, &str) = ("usedTokens", "u64");
+const MINUTE_MS: i64 = 60_000;
+/// So many times the rows that are asked for at once may wait behind one that takes long.
+const AHEAD: usize = 8;
+
+/// What a [`Predict`] does.
+#[derive(Clone)]
+pub(crate) struct PredictSpec {
+    /// Of the model, for messages.
+    pub(crate) name: String,
+    pub(crate) model: Arc<Model>,
+    /// The column with the text.
+    pub(crate) text: usize,
+    pub(crate) concurrency: usize,
+    pub(crate) timeout: Duration,
+    pub(crate) output: SchemaRef,
+    /// Tokens that were used. It outlives a task, so that a restart in this process forgets none.
+    pub(crate) used: Arc<AtomicU64>,
+}
+
+/// Rows that came together, as far as they have not left, and the watermark behind them.
+struct Waiting {
+    rows: RecordBatch,
+    watermark: Timestamp,
+}
+
+enum Request {
+    OnItsWay(#[expect(dead_code, reason = "it is given up when this is dropped")] Asked),
+    Done(Reply),
+}
+
+/// Replies that the task has not seen yet, each with the number of its row.
+#[derive(Default)]
+struct Arrived {
+    replies: Mutex<Vec<(u64, Reply)>>,
+    more: Condvar,
+}
+
+impl Arrived {
+    fn replies(&self) -> MutexGuard<'_, Vec<(u64, Reply)>> {
+        self.replies.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) struct Predict {
+    spec: PredictSpec,
+    asker: Asker,
+    context: Option<OperatorContext>,
+    waiting: VecDeque<Waiting>,
+    /// Of the waiting rows in order, but for the last `unasked`; the first is that of the row with the number `first`.
+    requests: VecDeque<Request>,
+    first: u64,
+    unasked: usize,
+    on_their_way: usize,
+    arrived: Arc<Arrived>,
+    /// When the current minute ends, and the tokens that count for it.
+    minute: (Timestamp, u64),
+    /// The last one that has left.
+    watermark: Timestamp,
+    /// The input is idle, which those behind hear when the rows have left.
+    holds_idle: bool,
+    /// Rows whose failures were ignored.
+    failed: u64,
+}
+
+impl Predict {
+    pub(crate) fn new(spec: PredictSpec) -> Self {
+        Self {
+            asker: Asker::new(spec.model.clone(), spec.timeout),
+            spec,
+            context: None,
+            waiting: VecDeque::new(),
+            requests: VecDeque::new(),
+            first: 0,
+            unasked: 0,
+            on_their_way: 0,
+            arrived: Arc::default(),
+            minute: (Timestamp::MIN, 0),
+            watermark: MIN_WATERMARK,
+            holds_idle: false,
+            failed: 0,
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.on_their_way < self.spec.concurrency && self.requests.len() < AHEAD * self.spec.concurrency
+    }
+
+    fn is_minute_spent(&self) -> bool {
+        self.spec.model.budget.per_minute.is_some_and(|most| self.minute.1 >= most)
+    }
+
+    /// Does all that can be done without waiting.
+    fn advance(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let context = self.context.as_ref().ok_or_else(|| OperatorError::fatal("ML_PREDICT is not open"))?;
+        let (now_ms, waker) = (context.clock.now_ms(), context.waker.clone());
+        if now_ms >= self.minute.0 {
+            // What was used beyond a minute's tokens is missing in the next.
+            let beyond = self.minute.1.saturating_sub(self.spec.model.budget.per_minute.unwrap_or(u64::MAX));
+            self.minute = (now_ms + MINUTE_MS, beyond);
+        }
+        self.take_replies()?;
+        loop {
+            self.emit(out)?;
+            if self.unasked == 0 || !self.has_room() || self.is_minute_spent() || !self.has_budget()? {
+                return Ok(());
+            }
+            let Some(Waiting { rows, .. }) = self.waiting.back() else { return Ok(()) };
+            let texts = rows.column(self.spec.text).as_string::<i32>();
+            while self.unasked > 0 && self.has_room() {
+                let (row, number) = (texts.len() - self.unasked, self.first + self.requests.len() as u64);
+                self.unasked -= 1;
+                if texts.is_null(row) {
+                    self.requests.push_back(Request::Done(Reply::nothing()));
+                    continue;
+                }
+                let (arrived, waker) = (self.arrived.clone(), waker.clone());
+                let asked = self.asker.ask(texts.value(row), move |reply| {
+                    arrived.replies().push((number, reply));
+                    arrived.more.notify_one();
+                    waker.notify();
+                });
+                self.requests.push_back(Request::OnItsWay(asked.map_err(OperatorError::recoverable)?));
+                self.on_their_way += 1;
+            }
+        }
+    }
+
+    /// Whether more may be asked. What is paid for leaves before the job fails.
+    fn has_budget(&self) -> OperatorResult<bool> {
+        let used = self.spec.used.load(Ordering::Relaxed);
+        match self.spec.model.budget.total.filter(|total| used >= *total) {
+            Some(total) if self.on_their_way == 0 => Err(OperatorError::fatal(format!(
+                "model `{}` has used {used} tokens, and its 'budget.total' is {total}: raise that, and go on from a checkpoint",
+                self.spec.name
+            ))),
+            spent => Ok(spent.is_none()),
+        }
+    }
+
+    fn take_replies(&mut self) -> OperatorResult<()> {
+        let replies = std::mem::take(&mut *self.arrived.replies());
+        let tokens = replies.iter().fold(0, |sum: u64, (_, reply)| sum.saturating_add(reply.tokens));
+        let more = |used: u64| Some(used.saturating_add(tokens));
+        let _ = self.spec.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        self.minute.1 = self.minute.1.saturating_add(tokens);
+        for (number, reply) in replies {
+            if let Err(failure) = &reply.predictions {
+                let message = format!("model `{}`: {}", self.spec.name, failure.reason);
+                if !self.spec.model.ignores_failures() {
+                    let may_pass = failure.again.is_some();
+                    return Err(if may_pass {
+                        OperatorError::recoverable(message)
+                    } else {
+                        OperatorError::fatal(message)
+                    });
+                }
+                self.failed += 1;
+                if self.failed.is_power_of_two() {
+                    tracing::warn!(
+                        "{message}; such failures are ignored, and this is number {}",
+                        self.failed
+                    );
+                }
+            }
+            self.requests[(number - self.first) as usize] = Request::Done(reply);
+            self.on_their_way -= 1;
+        }
+        Ok(())
+    }
+
+    /// Lets go of the rows before the first one that has no reply.
+    fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        while let Some(Waiting { rows, watermark }) = self.waiting.front_mut() {
+            let is_done = |request: &&Request| matches!(request, Request::Done(_));
+            let done = self.requests.iter().take(rows.num_rows()).take_while(is_done).count();
+            if done == 0 {
+                break;
+            }
+            let reply = |request| if let Request::Done(reply) = request { Some(reply) } else { None };
+            let replies: Vec<Reply> = self.requests.drain(..done).filter_map(reply).collect();
+            self.first += done as u64;
+            let (places, predicted) = self.spec.model.rows(&replies);
+            let columns =
+                [take_record_batch(rows, &UInt32Array::from(places))?.columns(), &predicted].concat();
+            out.emit(RecordBatch::try_new(self.spec.output.clone(), columns)?)?;
+            *rows = rows.slice(done, rows.num_rows() - done);
+            if rows.num_rows() == 0 {
+                if *watermark > self.watermark {
+                    self.watermark = *watermark;
+                    out.watermark(*watermark)?;
+                }
+                self.waiting.pop_front();
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for Predict {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        for item in context.restored.union(USED.0, USED.1)? {
+            let used =
+                item.try_into().map_err(|_| OperatorError::fatal("the count of used tokens is damaged"))?;
+            self.spec.used.fetch_max(u64::from_le_bytes(used), Ordering::Relaxed);
+        }
+        self.context = Some(context.without_state());
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _: usize,
+        rows: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if rows.num_rows() > 0 {
+            self.unasked = rows.num_rows();
+            self.waiting.push_back(Waiting { rows, watermark: MIN_WATERMARK });
+        }
+        self.advance(out)
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        _: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        *self.waiting.back_mut().map_or(&mut self.watermark, |last| &mut last.watermark) = watermark;
+        Ok(self.watermark)
+    }
+
+    fn wants_input(&self) -> bool {
+        self.unasked == 0 && self.has_room()
+    }
+
+    fn is_drained(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    fn on_idle(&mut self, idle: bool) -> Option<bool> {
+        self.holds_idle = idle && !self.is_drained();
+        (!self.holds_idle).then_some(idle)
+    }
+
+    fn take_idle(&mut self) -> Option<bool> {
+        (self.is_drained() && std::mem::take(&mut self.holds_idle)).then_some(true)
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        if !self.arrived.replies().is_empty() || (self.holds_idle && self.is_drained()) {
+            return Some(0);
+        }
+        (self.unasked > 0 && self.is_minute_spent()).then_some(self.minute.0)
+    }
+
+    fn on_processing_time(&mut self, _: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.advance(out)
+    }
+
+    /// Waits, for no longer than the timeout: a barrier is read only when all rows before it have been asked for.
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        while self.on_their_way > 0 {
+            drop(self.arrived.more.wait_while(self.arrived.replies(), |replies| replies.is_empty()));
+            self.advance(out)?;
+        }
+        Ok(())
+    }
+
+    fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        if self.spec.model.budget.total.is_none() {
+            return Ok(None);
+        }
+        let used = self.spec.used.load(Ordering::Relaxed);
+        Ok(Some(Box::new(move |writer| {
+            writer.union(USED.0, USED.1, used.to_le_bytes().to_vec());
+            Ok(())
+        })))
+    }
+}
