@@ -553,3 +553,105 @@ fn the_first_rows_of_what_does_not_end_are_kept_up_to_date() {
     assert!(kept("SELECT id, COUNT(*) AS n FROM clicks GROUP BY id LIMIT 3"));
     assert!(!kept("SELECT id FROM clicks LIMIT 3"));
 }
+
+fn refusal(text: &str) -> String {
+    run(text).expect_err(text).message
+}
+
+#[test]
+fn explain_refuses_what_a_run_refuses_but_that_files_are_not_there() {
+    let table = "CREATE TABLE t (a INT) WITH ('connector' = 'filesystem', 'path' = 'a', 'format' = 'csv', 'pth' = 'b');";
+    for (before, statement) in [
+        ("", "SELECT * FROM clicks ORDER BY id"),
+        ("", "SELECT * FROM (SELECT id, RANK() OVER (ORDER BY id) AS r FROM clicks) WHERE r < 3"),
+        ("", "INSERT INTO files SELECT id, COUNT(*) FROM clicks GROUP BY id"),
+        (table, "SELECT * FROM t"),
+    ] {
+        assert_eq!(
+            refusal(&format!("{before} EXPLAIN {statement}")),
+            refusal(&format!("{before} {statement}"))
+        );
+    }
+    let totals = "INSERT INTO files SELECT auction, COUNT(*) FROM bid GROUP BY auction";
+    assert!(run(totals).is_err() && run(&format!("EXPLAIN {totals}")).is_ok());
+}
+
+#[test]
+fn a_function_that_is_not_there_is_named_also_where_it_would_aggregate() {
+    for call in ["mean(price)", "mean(DISTINCT price) FILTER (WHERE price > 1)", "ABS(mean(ABS(price)))"] {
+        let told = refusal(&format!("SELECT auction, {call} FROM bid GROUP BY auction"));
+        assert_eq!(told, "No match found for function signature MEAN");
+    }
+    assert!(refusal("SELECT ABS(price) FROM bid GROUP BY auction").contains("is not being grouped"));
+}
+
+#[test]
+fn top_is_a_name() {
+    assert!(run("SELECT top, user FROM (SELECT DISTINCT top FROM (VALUES (1)) AS t (top)), (VALUES (2)) AS u (user)").is_ok());
+}
+
+#[test]
+fn the_time_of_a_regular_join_is_lost_behind_groups_too() {
+    let told = refusal(
+        "SELECT COUNT(*) FROM (SELECT DISTINCT a.id, a.`dateTime` FROM clicks AS a JOIN clicks AS b ON a.id = b.id)
+         GROUP BY TUMBLE(`dateTime`, INTERVAL '1' SECOND)",
+    );
+    assert!(told.contains("comes out of a regular join"), "{told}");
+}
+
+const MODEL: &str =
+    "CREATE MODEL m INPUT (text STRING) OUTPUT (url STRING) WITH ('provider' = 'openai', 'model' = 'small',
+    'endpoint' = 'http://127.0.0.1:1/v1/chat/completions', 'api-key' = 'sk-secret');";
+
+#[test]
+fn a_model_is_asked_for_the_rows_and_with_the_columns_that_are_needed() {
+    let query =
+        "SELECT url0 FROM ML_PREDICT(TABLE bid, MODEL m, DESCRIPTOR(extra)) WHERE price > 1 AND url0 <> 'no'";
+    let Ok(StatementResult::Text(text)) = run(&format!("{MODEL} EXPLAIN {query}")) else { panic!("no plan") };
+    let (_, optimized) = text.split_once("== Optimized Execution Plan ==\n").expect("the heading");
+    expect_test::expect![[r#""#]].assert_eq(optimized);
+}
+
+#[test]
+fn what_is_wrong_with_a_model_is_said_before_it_is_asked() {
+    for (right, wrong, told) in [
+        ("'openai'", "'other'", "the only provider"),
+        ("/chat/completions", "", "a URL that ends with"),
+        ("/chat/completions", "/embeddings", "of the type ARRAY<FLOAT>"),
+        ("text STRING", "text INT", "one INPUT column"),
+        ("url STRING", "url STRING, why STRING METADATA", "`error-string` STRING"),
+        ("'model' = 'small'", "'model' = 's', 'temprature' = '1'", "(model `m`)"),
+        ("'model' = 'small'", "'model' = 's', 'budget.total' = '0'", "'budget.total' of model `m`"),
+        ("'model' = 'small'", "'model' = 's', 'max-context-size' = '9'", "tokens are not counted"),
+        ("'model' = 'small',", "", "missing for model `m`"),
+    ] {
+        let refusal = refusal(&MODEL.replace(right, wrong));
+        assert!(refusal.contains(told) && !refusal.contains("sk-secret"), "{refusal}");
+    }
+    let totals = "CREATE VIEW v AS SELECT CAST(COUNT(*) AS STRING) AS n FROM clicks;";
+    for (arguments, told) in [
+        ("TABLE bid, MODEL other, DESCRIPTOR(url)", "model `other` does not exist"),
+        ("TABLE bid, MODEL m, DESCRIPTOR(price)", "takes a STRING"),
+        ("TABLE bid, MODEL m", "DESCRIPTOR(column)"),
+        ("TABLE bid, MODEL m, DESCRIPTOR(url), MAP['max-concurrent-operations', '0']", "not 1 to 1000"),
+        ("TABLE v, MODEL m, DESCRIPTOR(n)", "doesn't support consuming update"),
+    ] {
+        let refusal = refusal(&format!("{MODEL} {totals} SELECT * FROM ML_PREDICT({arguments})"));
+        assert!(refusal.contains(told), "{refusal}");
+    }
+}
+
+#[test]
+fn the_key_of_a_model_is_not_shown_and_goes_only_with_jobs_that_ask_it() {
+    let shown = run(&format!("{MODEL} SHOW CREATE MODEL m"));
+    assert!(
+        matches!(&shown, Ok(StatementResult::Text(text)) if text.contains("'api-key' = '******'")),
+        "{shown:?}"
+    );
+    let has_key = |statements: &str| match run(&format!("{MODEL} {statements}")) {
+        Ok(StatementResult::Job(job)) => job.definitions.concat().contains("sk-secret"),
+        other => panic!("{other:?}"),
+    };
+    let asks = "CREATE VIEW v AS SELECT * FROM ML_PREDICT((SELECT 'a' AS s), MODEL m, DESCRIPTOR(s)); SELECT * FROM v;";
+    assert!(has_key(asks) && !has_key(&format!("{asks} SELECT 1")));
+}

@@ -1,7 +1,6 @@
 package com.acme;
 
 import java.math.BigDecimal;
-import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDate;
 import java.time.LocalDateTime;
@@ -34,7 +33,7 @@ public class Shop {
         }
     }
 
-    public static class Plus extends ScalarFunction {
+    public static class Added extends ScalarFunction {
         public Long eval(Long a, Long b) {
             return a == null || b == null ? null : a + b;
         }
@@ -100,20 +99,9 @@ public class Shop {
     }
 
     public static class Later extends ScalarFunction {
-        public LocalDate eval(LocalDate day) {
-            return day.plusDays(1);
-        }
-
-        public LocalTime eval(LocalTime time) {
-            return time.plusHours(1);
-        }
-
-        public @DataTypeHint("TIMESTAMP(3)") LocalDateTime eval(LocalDateTime time) {
-            return time.plusMinutes(1);
-        }
-
-        public Instant eval(Instant time, Duration by) {
-            return time.plus(by).plusNanos(7);
+        @DataTypeHint("ROW<d DATE, t TIME(0), ts TIMESTAMP(3), ltz TIMESTAMP_LTZ(9)>")
+        public Row eval(LocalDate day, LocalTime time, LocalDateTime both, Instant instant) {
+            return Row.of(day.plusDays(1), time.plusHours(1), both.plusMinutes(1), instant.plusNanos(7));
         }
     }
 
