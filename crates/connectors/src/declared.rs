@@ -150,8 +150,9 @@ mod tests {
         }
         let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
         let mut told: Vec<*const Declared> = Vec::new();
-        for page in ["sql.md", "kafka.md", "jdbc.md", "zookeeper-connector.md"] {
-            let old = std::fs::read_to_string(docs.join(page)).expect("a page of the manual");
+        let files = std::fs::read_dir(docs).expect("the manual").map(|file| file.expect("a file").path());
+        for page in files.filter(|file| file.extension().is_some_and(|end| end == "md")) {
+            let old = std::fs::read_to_string(&page).expect("a page of the manual");
             let mut new = String::new();
             let mut parts = old.split(BEGIN);
             new.push_str(parts.next().unwrap_or_default());
@@ -165,7 +166,7 @@ mod tests {
                 told.push(list.as_ptr());
                 let _ = write!(new, "{BEGIN}{marker} -->\n{}{END}{rest}", table(list, begin));
             }
-            expect_file![docs.join(page)].assert_eq(&new);
+            expect_file![page].assert_eq(&new);
         }
         let missing: Vec<&str> = lists
             .iter()

@@ -66,13 +66,13 @@ const OPTIONS: &[Declared] = &[
         "a file, a directory with everything below it, or a pattern with `*` and `?`. As a sink: a directory. Relative paths start at the \
          current directory. `s3://bucket/path` is in [S3](#files-in-s3)",
     ),
-    text("format", "required", "one of the formats below"),
+    text("format", "required", "one of the [formats](formats.md)"),
     text("source.monitor-interval", "none", "looks for new files so often; the table then has no end"),
     text("source.path.regex-pattern", "all", "reads only files whose whole absolute path matches"),
     text(
         DEAD_LETTERS,
         "none",
-        "a directory for [records that cannot be read](#records-that-cannot-be-read); otherwise the job fails at the first",
+        "a directory for [records that cannot be read](formats.md#records-that-cannot-be-read); otherwise the job fails at the first",
     ),
     text(
         "source.max-rows-per-second",
