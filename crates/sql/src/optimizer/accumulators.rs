@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::expr::{ScalarExpr, cast};
 use crate::operators::spec::{AggregateCall, AggregateFunction};
 use crate::plan::changelog::is_changelog;
-use crate::plan::{Column, Node, Plan, column};
+use crate::plan::{Column, Node, Plan, column, same};
 use crate::udf::{UserFunction, row_of_group};
 
 /// The groups that are not needed any more go when the plan is pruned.
@@ -18,13 +18,18 @@ pub(super) fn accumulate(plan: Plan) -> Plan {
     if let Node::Calc { input, filter, projection } = &mut plan.node
         && matches!(input.node, Node::Aggregate { .. })
     {
-        let aggregation = RefCell::new(&mut **input);
+        // With the calls that it has taken over, and their columns.
+        let changed = RefCell::new((&mut **input, Vec::<(ScalarExpr, ScalarExpr)>::new()));
         for expr in projection.iter_mut().chain(filter).filter(|expr| calls_user(expr)) {
-            *expr = expr.rewrite(&|expr| match &expr {
-                ScalarExpr::User { function, args, .. } => {
-                    accumulated(&mut aggregation.borrow_mut(), function, args).unwrap_or(expr)
+            *expr = expr.rewrite(&|expr| {
+                let (aggregation, taken) = &mut *changed.borrow_mut();
+                if let Some((_, column)) = taken.iter().find(|(call, _)| same(call, &expr)) {
+                    return column.clone();
                 }
-                _ => expr,
+                let ScalarExpr::User { function, args, .. } = &expr else { return expr };
+                let Some(column) = accumulated(aggregation, function, args) else { return expr };
+                taken.push((expr, column.clone()));
+                column
             });
         }
     }
@@ -67,10 +72,7 @@ fn accumulated(
         of_user: Some(Arc::clone(function)),
         ..collected
     };
-    let at = calls.iter().position(|known| *known == call).unwrap_or_else(|| {
-        aggregation.schema.push(Column::new(call.name.clone(), call.data_type.clone()));
-        calls.push(call);
-        calls.len() - 1
-    });
-    Some(column(&aggregation.schema, keys.len() + at))
+    aggregation.schema.push(Column::new(call.name.clone(), call.data_type.clone()));
+    calls.push(call);
+    Some(column(&aggregation.schema, aggregation.schema.len() - 1))
 }

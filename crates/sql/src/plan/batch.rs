@@ -23,6 +23,7 @@ fn finalize_inputs(plan: Plan) -> Plan {
             | Node::Over { .. }
             | Node::RowNumber { .. }
             | Node::LookupJoin { .. }
+            | Node::Predict { .. }
             | Node::Deduplicate { first: true, .. }
             | Node::Aggregate { .. }
     );

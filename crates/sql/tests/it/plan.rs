@@ -609,7 +609,11 @@ fn a_model_is_asked_for_the_rows_and_with_the_columns_that_are_needed() {
         "SELECT url0 FROM ML_PREDICT(TABLE bid, MODEL m, DESCRIPTOR(extra)) WHERE price > 1 AND url0 <> 'no'";
     let Ok(StatementResult::Text(text)) = run(&format!("{MODEL} EXPLAIN {query}")) else { panic!("no plan") };
     let (_, optimized) = text.split_once("== Optimized Execution Plan ==\n").expect("the heading");
-    expect_test::expect![[r#""#]].assert_eq(optimized);
+    expect_test::expect![[r#"
+        Calc(select=[url0], where=[(url0 <> 'no')])
+        +- MLPredictTableFunction(invocation=[ML_PREDICT(MODEL m, DESCRIPTOR(extra))], select=[extra, url0])
+           +- Calc(select=[extra], where=[(price > 1:BIGINT)])
+              +- TableSourceScan(table=[[default_catalog, default_database, bid, watermark=[(dateTime - +0 00:00:04.000:INTERVAL SECOND(3))]]], fields=[price, extra])"#]].assert_eq(optimized);
 }
 
 #[test]

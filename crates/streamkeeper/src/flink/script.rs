@@ -52,6 +52,10 @@ pub(super) fn translate(
     let pieces: Vec<Piece<'_>> = code(source).collect();
     edits.refuse_functions(&pieces)?;
     edits.options(&pieces, 0, directory)?;
+    if matches!(statement.node, Statement::AddJar(_) | Statement::RemoveJar(_) | Statement::CreateFunction(_))
+    {
+        edits.jars(&pieces, directory);
+    }
     for hint in source_hints(source) {
         let inner: Vec<Piece<'_>> = code(&source[hint.clone()]).collect();
         edits.options(&inner, hint.start, directory)?;
@@ -109,6 +113,18 @@ impl Edits<'_> {
         text.push_str(&self.source[at..]);
         let text = Some(text).filter(|text| !text.trim().is_empty());
         Translated { before, text, is_as_written, dropped: self.dropped }
+    }
+
+    /// Flink has another current directory.
+    fn jars(&mut self, pieces: &[Piece<'_>], directory: &Path) {
+        for (word, path) in pieces.iter().zip(pieces.iter().skip(1)) {
+            if let Some(jar) =
+                unquoted(path).filter(|jar| word.is("JAR") && !jar.starts_with('/') && !jar.contains(':'))
+            {
+                let whole = options::absolute(&jar, directory).replace('\'', "''");
+                self.changes.push((path.start..path.end(), format!("'{whole}'")));
+            }
+        }
     }
 
     fn set(self, key: &str, value: &str, directory: &Path) -> Result<Translated, SqlError> {
@@ -373,6 +389,14 @@ mod tests {
         assert_eq!(texts("ALTER TABLE t SET ('seed' = '1')").len(), 0);
         assert_eq!(texts("ALTER TABLE t SET ('path' = 'x')"), ["ALTER TABLE t SET ('path' = '/here/x')"]);
         assert_eq!(texts("SET 'env.log.format' = 'json'").len(), 0);
+    }
+
+    #[test]
+    fn jars_are_found_from_anywhere() {
+        let script = "ADD JAR 'a.jar'; CREATE FUNCTION f AS 'F' USING JAR 's3://b/b.jar', JAR 'c.jar'";
+        let expected =
+            ["ADD JAR '/here/a.jar'", "CREATE FUNCTION f AS 'F' USING JAR 's3://b/b.jar', JAR '/here/c.jar'"];
+        assert_eq!(texts(script), expected);
     }
 
     #[test]

@@ -22,6 +22,8 @@ import time
 import urllib.error
 import urllib.request
 
+import java_functions
+
 HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path.insert(0, os.path.join(HERE, "../../../keeper/tests/foreign"))
 import server
@@ -205,6 +207,9 @@ def comparisons(tour):
               + "SELECT SUM(a) FROM endless", 0, "1 row is equal")
     tour.says("compare", ENDLESS + "SELECT a FROM endless", 2, "does not end")
     tour.says("compare", "SELECT 1 / (a - a) FROM (VALUES (1)) AS t (a)", 3, "not compared")
+    java_functions.compiled(tour.directory, "com.acme", f"{FLINK}/pyflink/lib")
+    function = f"SET 'java.flink-jars' = '{FLINK}/pyflink'; CREATE FUNCTION weighted AS 'com.acme.Shop$Weighted' USING JAR 'com.acme.jar';"
+    tour.says("compare", f"{ORDERS}{function} SELECT customer, weighted(id, id) FROM orders GROUP BY customer", 0, "2 rows are equal")
 
 
 def main():

@@ -9,6 +9,7 @@ data/java/Shop.java is compiled against Flink 2.3 and 1.20, whose jars Maven fet
 import argparse
 import collections
 import concurrent.futures
+import contextlib
 import glob
 import itertools
 import os
@@ -16,7 +17,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 
 from processes import Cluster
 
@@ -243,6 +243,16 @@ def test(binary, directory, older):
           f"accumulators are restored; {len(FAILURES) + 1} failures are told")
 
 
+def cpu_seconds(pid):
+    """That a process and its children have used."""
+    ticks = 0
+    for path in glob.glob("/proc/[0-9]*/stat"):
+        with contextlib.suppress(OSError), open(path) as file:
+            fields = file.read().rpartition(") ")[2].split()
+            ticks += sum(map(int, fields[11:15])) if str(pid) in (path.split("/")[2], fields[1]) else 0
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
 def cost(binary, directory, rows):
     """Each query runs once to warm up, and twice to be timed; what the same rows take without a function is taken off."""
     table = (
@@ -257,14 +267,15 @@ def cost(binary, directory, rows):
     }
     before = [*compiled(directory, "com.acme", f"{FLINK_HOME}/lib"), table]
     queries = [query for pair in pairs.values() for query in pair for _ in range(3)]
-    script = ";\n".join([*before, *(part for query in queries for part in (query, END))])
-    commands = {"here": [binary, "sql", "--quiet", "-p", "1", "-e", script], "Flink": in_flink([*before, *queries], directory)}
-    print(f"nanoseconds a row, of {rows:,} rows in one subtask: with the function - without it = the call")
+    # The process is still there when the last of them is looked at.
+    script = ";\n".join([*before, *(part for query in queries for part in (query, END)), queries[0]])
+    commands = {"here": [binary, "sql", "--quiet", "-p", "1", "-e", script], "Flink": in_flink([*before, *queries, queries[0]], directory)}
+    print(f"nanoseconds of CPU a row, workers included, of {rows:,} rows in one subtask: with the function - without it = the call")
     for engine, command in commands.items():
-        ends = [time.monotonic()]
+        ends = [0]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, env={**os.environ, "FLINK_HOME": FLINK_HOME}) as process:
-            ends += [time.monotonic() for line in process.stdout if line.strip() in ("--", "+I[--]")]
-        check(len(ends) == len(queries) + 1, f"{engine}: {len(ends) - 1} of {len(queries)} queries have run")
+            ends += [cpu_seconds(process.pid) for line in process.stdout if line.strip() in ("--", "+I[--]")]
+        check(len(ends) > len(queries), f"{engine}: {len(ends) - 1} of {len(queries)} queries have run")
         took = [1e9 * (end - begin) / rows for begin, end in itertools.pairwise(ends)]
         for at, name in enumerate(pairs):
             without, with_it = min(took[6 * at + 1 : 6 * at + 3]), min(took[6 * at + 4 : 6 * at + 6])

@@ -100,7 +100,7 @@ public class Shop {
 
     public static class Later extends ScalarFunction {
         @DataTypeHint("ROW<d DATE, t TIME(0), ts TIMESTAMP(3), ltz TIMESTAMP_LTZ(9)>")
-        public Row eval(LocalDate day, LocalTime time, LocalDateTime both, Instant instant) {
+        public Row eval(LocalDate day, @DataTypeHint("TIME(3)") LocalTime time, LocalDateTime both, Instant instant) {
             return Row.of(day.plusDays(1), time.plusHours(1), both.plusMinutes(1), instant.plusNanos(7));
         }
     }
