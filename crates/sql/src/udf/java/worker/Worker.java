@@ -45,6 +45,17 @@ public final class Worker {
         OutputStream out = new FileOutputStream(FileDescriptor.in);
         System.setIn(new java.io.ByteArrayInputStream(new byte[0]));
         endWithParent();
+        try {
+            serve(in, out);
+        } catch (java.io.IOException closed) {
+            // The other process has gone in the middle of a call: nobody is left to tell.
+        }
+        closeAll();
+        // Functions may have started threads.
+        System.exit(0);
+    }
+
+    private static void serve(DataInputStream in, OutputStream out) throws java.io.IOException {
         Bytes answer = new Bytes();
         for (int letter = in.read(); letter >= 0; letter = in.read()) {
             byte[] content = new byte[in.readInt()];
@@ -60,9 +71,6 @@ public final class Worker {
             out.write(ByteBuffer.allocate(5).put((byte) letter).putInt(answer.size()).array());
             out.write(answer.array(), 0, answer.size());
         }
-        closeAll();
-        // Functions may have started threads.
-        System.exit(0);
     }
 
     private static void answer(int letter, ByteBuffer content, Bytes answer) throws Throwable {
