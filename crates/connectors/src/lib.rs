@@ -11,6 +11,7 @@ pub mod collect;
 pub mod connector;
 mod databases;
 mod datagen;
+pub mod date_format;
 pub mod declared;
 pub mod decode;
 pub mod encode;
@@ -37,6 +38,7 @@ pub mod table;
 mod text;
 pub mod warnings;
 mod workbook;
+pub mod zone;
 pub mod zookeeper;
 
 pub use error::ConnectorError;

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ pub struct Options<'a> {
     prefix: String,
     known: Rc<RefCell<Known>>,
     warnings: Warnings,
+    /// What relative paths are relative to.
+    base_dir: &'a Path,
 }
 
 /// What a statement does with a table.
@@ -73,7 +76,16 @@ impl<'a> Options<'a> {
     /// The options of a table with this connector.
     pub fn new(table: &'a str, connector: &'a str, given: &'a BTreeMap<String, String>) -> Self {
         let warnings = Warnings::default();
-        Self { connector, table, noun: "table", given, prefix: String::new(), known: Rc::default(), warnings }
+        Self {
+            connector,
+            table,
+            noun: "table",
+            given,
+            prefix: String::new(),
+            known: Rc::default(),
+            warnings,
+            base_dir: Path::new(""),
+        }
     }
 
     /// The options of a model with this provider.
@@ -84,6 +96,11 @@ impl<'a> Options<'a> {
     /// The same, with what a person should know of them going to `warnings`.
     pub(crate) fn with_warnings(self, warnings: Warnings) -> Self {
         Self { warnings, ..self }
+    }
+
+    /// The same, with relative paths beginning at `base_dir`.
+    pub(crate) fn with_base_dir(self, base_dir: &'a Path) -> Self {
+        Self { base_dir, ..self }
     }
 
     /// Says something of the table that a person should know, though it is no error. It is told once for each statement.
@@ -161,6 +178,11 @@ impl<'a> Options<'a> {
         let value = self.given.get(&name).map(String::as_str);
         self.known.borrow_mut().asked.insert(name);
         value
+    }
+
+    /// A file of this machine, if it was given.
+    pub fn path(&self, name: &str) -> Option<PathBuf> {
+        self.get(name).map(|path| self.base_dir.join(path))
     }
 
     /// An option that must be given.

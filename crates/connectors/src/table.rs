@@ -18,6 +18,7 @@ use crate::options::{Options, Use};
 use crate::reloaded::Reloaded;
 use crate::schema::{DataType, Field};
 use crate::warnings::Warnings;
+use crate::zone::Zone;
 
 /// The name of the last column of a changelog: Int8, 0 `+I`, 1 `-U`, 2 `+U`, 3 `-D`.
 pub const ROW_KIND_COLUMN: &str = "$row_kind";
@@ -52,6 +53,8 @@ pub struct TableDescriptor {
     pub cuts_times: bool,
     /// It matters to the query which rows come before others in the same file, so that one reader must read all of it.
     pub in_order: bool,
+    /// `table.local-time-zone`.
+    pub time_zone: Zone,
     /// Takes what a person should know of the definition.
     pub warnings: Warnings,
 }
@@ -318,7 +321,7 @@ pub fn sink_keys(table: &TableDescriptor) -> Option<Vec<usize>> {
 /// A table's options, and which of them there are.
 fn options<'a>(table: &'a TableDescriptor, connector: &'static Connector) -> Options<'a> {
     let options = Options::new(&table.name, connector.name, &table.options);
-    let options = options.with_warnings(table.warnings.clone());
+    let options = options.with_warnings(table.warnings.clone()).with_base_dir(&table.base_dir);
     options.declare("", connector.options);
     options
 }

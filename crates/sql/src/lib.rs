@@ -15,4 +15,4 @@ mod plan;
 pub mod planning;
 pub mod session;
 pub mod udf;
-pub mod zone;
+pub use streamkeeper_connectors::zone;

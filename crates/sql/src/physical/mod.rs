@@ -340,7 +340,11 @@ impl Builder<'_> {
     /// As [`descriptor`], of a table that the job uses.
     fn descriptor(&self, table: &Table) -> TableDescriptor {
         let warnings = self.config.warnings.clone();
-        TableDescriptor { warnings, ..descriptor(table, &self.config.base_dir) }
+        TableDescriptor {
+            warnings,
+            time_zone: self.ctx.time_zone,
+            ..descriptor(table, &self.config.base_dir)
+        }
     }
 
     fn sink(&mut self, sink: &SinkPlan) -> Result<(), SqlError> {

@@ -5,7 +5,6 @@ mod address;
 pub(crate) mod bitmap;
 mod collection;
 mod conditional;
-mod date_format;
 mod group_window;
 mod hash;
 mod json;

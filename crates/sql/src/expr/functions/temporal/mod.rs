@@ -177,9 +177,9 @@ mod tests {
     use arrow::datatypes::{Int64Type, Schema};
 
     use super::*;
-    use crate::expr::functions::date_format::{Moment, Pattern, Style};
     use crate::expr::{EvalContext, ExprRef, call, compile, literal_int, literal_string};
     use crate::zone::Zone;
+    use streamkeeper_connectors::date_format::{Moment, Pattern, Style};
 
     fn column(index: usize, kind: TypeKind) -> ScalarExpr {
         ScalarExpr::Column { index, name: format!("c{index}"), data_type: kind.into() }

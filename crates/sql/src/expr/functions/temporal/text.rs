@@ -15,10 +15,10 @@ use super::fields::local;
 use crate::expr::EvalError;
 use crate::expr::cast_text::parse_date;
 use crate::expr::eval::{Args, Col};
-use crate::expr::functions::date_format::{Moment, Pattern, Style};
 use crate::expr::temporal::{DAY_MS, days_in_month, days_of, from_millis};
 use crate::expr::types::is_string;
 use crate::zone::Zone;
+use streamkeeper_connectors::date_format::{Moment, Pattern, Style};
 
 /// The patterns of a column, compiled once while they stay the same.
 struct Patterns<'a> {

@@ -8,12 +8,12 @@ use std::str::Chars;
 
 use chrono::Datelike;
 
-use crate::expr::temporal::{DAY_MS, civil, days_in_month, days_of};
+use crate::text::time::{DAY_MS, civil_from_days, days_from_civil, days_in_month};
 use crate::zone::Zone;
 
 /// Which of Java's two classes a pattern is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Style {
+pub enum Style {
     /// `java.time.format.DateTimeFormatter`.
     Formatter,
     /// `java.text.SimpleDateFormat`.
@@ -29,11 +29,11 @@ enum Item {
 
 /// A compiled pattern.
 #[derive(Debug, Clone)]
-pub(crate) struct Pattern {
+pub struct Pattern {
     items: Vec<Item>,
     style: Style,
     /// For how long a written text stays the same, in nanoseconds from midnight: of dates alone, for the day.
-    pub(crate) resolution: i64,
+    pub resolution: i64,
 }
 
 const MONTHS: [&str; 12] = [
@@ -54,15 +54,18 @@ const DAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday",
 
 /// A local date and time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moment {
-    pub(crate) days: i64,
-    pub(crate) nanos: i64,
+pub struct Moment {
+    /// Since 1970.
+    pub days: i64,
+    /// Of the day.
+    pub nanos: i64,
     /// Of the zone, for the patterns that write it.
-    pub(crate) offset_seconds: i64,
+    pub offset_seconds: i64,
 }
 
 impl Moment {
-    pub(crate) fn of_millis(ms: i64) -> Self {
+    /// So many milliseconds after 1970 began.
+    pub fn of_millis(ms: i64) -> Self {
         Self { days: ms.div_euclid(DAY_MS), nanos: ms.rem_euclid(DAY_MS) * 1_000_000, offset_seconds: 0 }
     }
 }
@@ -88,7 +91,7 @@ fn resolution(items: &[Item]) -> i64 {
 impl Pattern {
     /// # Errors
     /// Names what in the pattern Java does not know either.
-    pub(crate) fn new(pattern: &str, style: Style) -> Result<Self, String> {
+    pub fn new(pattern: &str, style: Style) -> Result<Self, String> {
         let mut chars = pattern.chars().peekable();
         let items = Self::items(&mut chars, style, 0)?;
         if chars.next().is_some() {
@@ -148,7 +151,7 @@ impl Pattern {
     }
 
     /// A letter that no value without a time zone can be written by.
-    pub(crate) fn needs_zone(&self) -> Option<char> {
+    pub fn needs_zone(&self) -> Option<char> {
         fn of(items: &[Item]) -> Option<char> {
             items.iter().find_map(|item| match item {
                 Item::Field(letter @ ('V' | 'z' | 'O' | 'X' | 'x' | 'Z' | 'v'), _) => Some(*letter),
@@ -160,8 +163,8 @@ impl Pattern {
     }
 
     /// Appends the moment to `out`.
-    pub(crate) fn write(&self, moment: Moment, out: &mut String) {
-        self.write_items(&self.items, moment, civil(moment.days), out);
+    pub fn write(&self, moment: Moment, out: &mut String) {
+        self.write_items(&self.items, moment, civil_from_days(moment.days), out);
     }
 
     fn write_items(&self, items: &[Item], moment: Moment, date: (i64, u32, u32), out: &mut String) {
@@ -224,13 +227,13 @@ impl Pattern {
             'M' | 'L' if count > 2 => name(out, MONTHS[month as usize - 1]),
             'M' | 'L' => number(out, i64::from(month), count),
             'd' => number(out, i64::from(day), count),
-            'D' => number(out, at.days - days_of(year, 1, 1) + 1, count),
+            'D' => number(out, at.days - days_from_civil(year, 1, 1) + 1, count),
             'E' => name(out, DAYS[weekday(at.days) as usize]),
             'e' | 'c' if count > 2 => name(out, DAYS[weekday(at.days) as usize]),
             'e' | 'c' => number(out, weekday(at.days) + 1, count),
             'w' => number(out, week(at.days).1, count),
             'W' => {
-                let start = weekday(days_of(year, month, 1));
+                let start = weekday(days_from_civil(year, month, 1));
                 number(out, (i64::from(day) - 1 + start) / 7 + 1, count);
             }
             'F' if simple => number(out, i64::from(day - 1) / 7 + 1, count),
@@ -284,7 +287,7 @@ impl Pattern {
 
     /// Reads a whole text as `DateTimeFormatter` does: a day that the month does not have becomes its last, and what the
     /// pattern does not name is that of 1970-01-01 00:00:00. The milliseconds of the local time.
-    pub(crate) fn read(&self, text: &str) -> Option<i64> {
+    pub fn read(&self, text: &str) -> Option<i64> {
         let mut found = Found::default();
         let rest = self.read_items(&self.items, text, &mut found)?;
         if !rest.is_empty() {
@@ -293,14 +296,14 @@ impl Pattern {
         let (day, month) = (found.day.unwrap_or(1), found.month.unwrap_or(1));
         let year = found.year.unwrap_or(1970);
         let days = match found.day_of_year {
-            Some(day) if (1..=366).contains(&day) => days_of(year, 1, 1) + day - 1,
+            Some(day) if (1..=366).contains(&day) => days_from_civil(year, 1, 1) + day - 1,
             Some(_) => return None,
             None => {
                 if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
                     return None;
                 }
                 let day = day.min(i64::from(days_in_month(year, month as u32)));
-                days_of(year, month as u32, day as u32)
+                days_from_civil(year, month as u32, day as u32)
             }
         };
         let hour = found.hour()?;
@@ -312,14 +315,14 @@ impl Pattern {
 
     /// Reads the start of a text as a lenient `SimpleDateFormat` does: the 30th of February is the 1st of March. The
     /// instant in milliseconds.
-    pub(crate) fn read_instant(&self, text: &str, zone: Zone) -> Option<i64> {
+    pub fn read_instant(&self, text: &str, zone: Zone) -> Option<i64> {
         let mut found = Found::default();
         self.read_items(&self.items, text, &mut found)?;
         let month = found.month.unwrap_or(1) - 1;
         let year = found.year.unwrap_or(1970) + month.div_euclid(12);
-        let first = days_of(year, month.rem_euclid(12) as u32 + 1, 1);
+        let first = days_from_civil(year, month.rem_euclid(12) as u32 + 1, 1);
         let days = match found.day_of_year {
-            Some(day) => days_of(year, 1, 1) + day - 1,
+            Some(day) => days_from_civil(year, 1, 1) + day - 1,
             None => first + found.day.unwrap_or(1) - 1,
         };
         let hour = found.hour()?;
@@ -502,13 +505,13 @@ fn read_offset(text: &str) -> Option<(i64, &str)> {
 
 /// The year and number of the week, of weeks that start on Sunday; the first is that of January 1st.
 fn week(days: i64) -> (i64, i64) {
-    let year = civil(days).0;
+    let year = civil_from_days(days).0;
     let sunday = days - weekday(days);
-    let next = days_of(year + 1, 1, 1);
+    let next = days_from_civil(year + 1, 1, 1);
     if next - sunday < 7 {
         return (year + 1, 1);
     }
-    let first = days_of(year, 1, 1);
+    let first = days_from_civil(year, 1, 1);
     (year, (days - first + weekday(first)) / 7 + 1)
 }
 

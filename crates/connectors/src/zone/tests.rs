@@ -1,5 +1,5 @@
 use super::*;
-use crate::expr::temporal::days_of;
+use crate::text::time::days_from_civil;
 
 /// A file of version 2: when offsets change, their seconds (the first is that before all changes), and the rule for later.
 fn file(changes: &[(i64, u8)], offsets: &[i32], rule: &str) -> Vec<u8> {
@@ -70,7 +70,9 @@ fn the_rule_at_the_end_of_a_file_holds_for_ever() {
         }
     }
     // Days by their number, with and without the 29th of February.
-    for (rule, day) in [("AAA0BBB,J60,J300", days_of(2028, 3, 1)), ("AAA0BBB,60,300", days_of(2028, 3, 1))] {
+    for (rule, day) in
+        [("AAA0BBB,J60,J300", days_from_civil(2028, 3, 1)), ("AAA0BBB,60,300", days_from_civil(2028, 3, 1))]
+    {
         let zone = zone(&file(&[], &[0], rule));
         let change = day * DAY_MS + 2 * HOUR;
         assert_eq!((zone.offset_ms(change - 1), zone.offset_ms(change)), (0, HOUR), "{rule}");

@@ -15,8 +15,8 @@ use std::str::FromStr;
 use chrono::{NaiveDateTime, TimeDelta};
 
 use self::rules::{Rules, Span};
+use crate::text::time::DAY_MS;
 
-const DAY_MS: i64 = 86_400_000;
 const HOUR_MS: i64 = 3_600_000;
 
 /// Which time clocks show at an instant.
@@ -51,12 +51,12 @@ impl Zone {
     }
 
     /// How far its clocks are ahead of UTC at an instant, both in milliseconds.
-    pub(crate) fn offset_ms(self, instant: i64) -> i64 {
+    pub fn offset_ms(self, instant: i64) -> i64 {
         self.span(instant).offset
     }
 
     /// [`Self::offset_ms`] for many instants, of which most lie between the same two changes of the clocks.
-    pub(crate) fn offsets(self) -> impl Fn(i64) -> i64 {
+    pub fn offsets(self) -> impl Fn(i64) -> i64 {
         let last = Cell::new(Span { from: 0, until: 0, offset: 0 });
         move |instant| {
             let mut span = last.get();
@@ -69,7 +69,7 @@ impl Zone {
     }
 
     /// What its clocks show.
-    pub(crate) fn local(self, utc: NaiveDateTime) -> NaiveDateTime {
+    pub fn local(self, utc: NaiveDateTime) -> NaiveDateTime {
         let offset = self.offset_ms(utc.and_utc().timestamp_millis());
         utc.checked_add_signed(TimeDelta::milliseconds(offset)).unwrap_or(utc)
     }
@@ -96,19 +96,19 @@ impl Zone {
 
     /// The instant of a local time as `java.time` has it: the first of two; of a time that the clocks skip, as long after the
     /// gap as it lies behind its start.
-    pub(crate) fn first_instant(self, local: i64) -> i64 {
+    pub fn first_instant(self, local: i64) -> i64 {
         self.readings(local).0
     }
 
     /// The instant of a local time as `java.text` and `java.util` have it: the second of two. A time that the clocks skip is
     /// that of [`Self::first_instant`].
-    pub(crate) fn last_instant(self, local: i64) -> i64 {
+    pub fn last_instant(self, local: i64) -> i64 {
         let (before, after) = self.readings(local);
         before.max(after)
     }
 
     /// The instant at which the clocks are put forward over a local time; `None` if they show it.
-    pub(crate) fn gap(self, local: i64) -> Option<i64> {
+    pub fn gap(self, local: i64) -> Option<i64> {
         let (late, early) = self.readings(local);
         if early >= late {
             return None;
@@ -124,12 +124,18 @@ impl Zone {
     }
 
     /// As `java.util.TimeZone` takes names: also its old ones of three letters, and any other is UTC.
-    pub(crate) fn of_any(name: &str) -> Self {
+    pub fn of_any(name: &str) -> Self {
         if let Some(offset) = offset(name, 24 * HOUR_MS - 1) {
             return Self(Kind::Fixed(offset));
         }
         let known = SHORT.iter().find(|(short, _)| *short == name).map_or(name, |(_, name)| name);
         known.parse().unwrap_or(Self::UTC)
+    }
+}
+
+impl Default for Zone {
+    fn default() -> Self {
+        Self::UTC
     }
 }
 

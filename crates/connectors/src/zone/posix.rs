@@ -1,6 +1,6 @@
 //! The rule by which a zone's clocks change in each year to come, as POSIX writes it: `CET-1CEST,M3.5.0,M10.5.0/3`.
 
-use crate::expr::temporal::{days_in_month, days_of};
+use crate::text::time::{days_from_civil, days_in_month};
 
 const HOUR: i64 = 3600;
 
@@ -65,11 +65,11 @@ impl Day {
         match *self {
             Self::Julian(day) => {
                 let leap = i64::from(day >= 60 && days_in_month(year, 2) == 29);
-                days_of(year, 1, 1) + day - 1 + leap
+                days_from_civil(year, 1, 1) + day - 1 + leap
             }
-            Self::OfYear(day) => days_of(year, 1, 1) + day,
+            Self::OfYear(day) => days_from_civil(year, 1, 1) + day,
             Self::Weekday(month, week, weekday) => {
-                let first = days_of(year, month, 1);
+                let first = days_from_civil(year, month, 1);
                 let day = (weekday - (first + 4)).rem_euclid(7) + (week - 1) * 7;
                 first + if day < i64::from(days_in_month(year, month)) { day } else { day - 7 }
             }

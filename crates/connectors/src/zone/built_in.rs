@@ -7,7 +7,7 @@ use chrono::{DateTime, Offset, TimeZone};
 use chrono_tz::Tz;
 
 use super::rules::Rules;
-use crate::expr::temporal::{DAY_MS, days_of};
+use crate::text::time::{DAY_MS, days_from_civil};
 
 static KNOWN: LazyLock<Mutex<HashMap<Tz, &'static Rules>>> = LazyLock::new(Mutex::default);
 
@@ -27,10 +27,10 @@ fn table(zone: Tz) -> Rules {
         let utc = DateTime::from_timestamp_millis(ms).unwrap_or_default().naive_utc();
         i64::from(zone.offset_from_utc_datetime(&utc).fix().local_minus_utc()) * 1000
     };
-    let first = days_of(1800, 1, 1);
+    let first = days_from_civil(1800, 1, 1);
     let mut last = offset(first * DAY_MS);
     let (mut starts, mut offsets) = (vec![i64::MIN], vec![last]);
-    for day in first..days_of(2101, 1, 1) {
+    for day in first..days_from_civil(2101, 1, 1) {
         let (mut from, mut until) = (day * DAY_MS, (day + 1) * DAY_MS);
         let next = offset(until);
         if next == last {

@@ -3,7 +3,7 @@
 //! Invariant: nothing in a file is taken without a check of its length, and no file is larger than [`MAX_BYTES`].
 
 use super::posix::Rule;
-use crate::expr::temporal::{DAY_MS, civil, days_of};
+use crate::text::time::{DAY_MS, civil_from_days, days_from_civil};
 
 /// Ten times the largest file of the data.
 pub(super) const MAX_BYTES: usize = 64 << 10;
@@ -86,7 +86,7 @@ impl Rules {
     /// Adds the changes of the 400 years behind the last one.
     fn go_on(&mut self, rule: &Rule) {
         let last = self.starts[self.starts.len() - 1].max(0);
-        let first_year = civil(last / DAY_MS).0;
+        let first_year = civil_from_days(last / DAY_MS).0;
         for year in first_year..=first_year + 401 {
             for (start, offset) in rule.changes(year) {
                 if start > last {
@@ -96,7 +96,7 @@ impl Rules {
             }
         }
         if self.starts.last().is_some_and(|start| *start > last) {
-            self.repeats_from = days_of(first_year + 401, 1, 1) * DAY_MS;
+            self.repeats_from = days_from_civil(first_year + 401, 1, 1) * DAY_MS;
         }
     }
 }
