@@ -17,7 +17,10 @@ use crate::lookup::LookupSource;
 use crate::options::Options;
 use crate::schema::DataType;
 use crate::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
-use crate::{blackhole, datagen, filesystem, jdbc, kafka, postgres_cdc, print, zookeeper};
+use crate::{
+    blackhole, datagen, filesystem, jdbc, kafka, mysql_cdc, postgres_cdc, print,
+    zookeeper,
+};
 
 /// The `WITH` clause of a table.
 pub type Given = BTreeMap<String, String>;
@@ -131,12 +134,13 @@ pub fn takes_changes_by_format(table: &TableDescriptor) -> ChangelogSupport {
 }
 
 /// Those that every program has, by name.
-pub(crate) const BUILT_IN: [&Connector; 9] = [
+pub(crate) const BUILT_IN: [&Connector; 10] = [
     &blackhole::CONNECTOR,
     &datagen::CONNECTOR,
     &filesystem::CONNECTOR,
     &jdbc::CONNECTOR,
     &kafka::CONNECTOR,
+    &mysql_cdc::CONNECTOR,
     &postgres_cdc::CONNECTOR,
     &print::CONNECTOR,
     &kafka::UPSERT_CONNECTOR,

@@ -7,6 +7,7 @@
 //! them, [`encode`] makes text of rows, and [`decode`] rows of text.
 pub mod bitmap;
 mod blackhole;
+mod cdc;
 pub mod collect;
 pub mod connector;
 mod databases;
@@ -24,6 +25,7 @@ mod jdbc;
 pub mod kafka;
 pub mod lookup;
 mod mysql;
+mod mysql_cdc;
 pub mod openai;
 pub mod options;
 mod pace;

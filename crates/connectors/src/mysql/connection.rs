@@ -22,6 +22,8 @@ const CHARACTERS: u8 = 45;
 
 const QUIT: u8 = 1;
 const QUERY: u8 = 3;
+const DUMP: u8 = 0x12;
+const DUMP_BY_GTIDS: u8 = 0x1e;
 
 /// The type of columns that hold bits.
 const BIT: u64 = 16;
@@ -228,6 +230,38 @@ impl Connection {
                 return Ok(());
             }
         }
+    }
+}
+
+/// The log, as a replica gets it. `replica` is an id that no other has: the server ends an earlier connection with the same.
+impl Connection {
+    /// Asks for all events from a place on. MariaDB begins at `@slave_connect_state` instead, if that is set.
+    pub(crate) fn ask_for_log(&mut self, replica: u32, file: &str, offset: u32) -> Result<(), Failure> {
+        self.0.command(
+            DUMP,
+            &[&offset.to_le_bytes()[..], &[0; 2], &replica.to_le_bytes(), file.as_bytes()].concat(),
+        )
+    }
+
+    /// Asks MySQL for all transactions but those of a set.
+    pub(crate) fn ask_for_log_without(&mut self, replica: u32, gtids: &[u8]) -> Result<(), Failure> {
+        let (flags, no_file, length) = (4u16.to_le_bytes(), [0; 4], (gtids.len() as u32).to_le_bytes());
+        let request = [&flags[..], &replica.to_le_bytes(), &no_file, &4u64.to_le_bytes(), &length, gtids];
+        self.0.command(DUMP_BY_GTIDS, &request.concat())
+    }
+
+    /// Waits for the next event.
+    pub(crate) fn event(&mut self) -> Result<&[u8], Failure> {
+        match self.0.receive()? {
+            [0, event @ ..] => Ok(event),
+            // The server shuts down.
+            _ => Err(Failure::lost(&io::ErrorKind::UnexpectedEof.into())),
+        }
+    }
+
+    /// Whether another event has begun to come.
+    pub(crate) fn has_more(&self) -> bool {
+        self.0.has_more()
     }
 }
 

@@ -31,6 +31,11 @@ impl Wire {
         self.stream.get_ref()
     }
 
+    /// Whether the beginning of another message has come.
+    pub(super) fn has_more(&self) -> bool {
+        !self.stream.buffer().is_empty()
+    }
+
     /// Puts TLS on top of a connection on which nothing is on its way.
     pub(super) fn over(
         self,
@@ -108,22 +113,22 @@ fn said(error: &[u8]) -> Failure {
 
 /// Takes a message apart.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
-    pub(super) fn take(&mut self, count: usize) -> Option<&'a [u8]> {
+    pub(crate) fn take(&mut self, count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
         Some(taken)
     }
 
     /// Of so many bytes.
-    pub(super) fn number(&mut self, bytes: usize) -> Option<u64> {
+    pub(crate) fn number(&mut self, bytes: usize) -> Option<u64> {
         Some(self.take(bytes)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
     /// A text with a zero behind it, or all that is left.
-    pub(super) fn until_zero(&mut self) -> &'a [u8] {
+    pub(crate) fn until_zero(&mut self) -> &'a [u8] {
         let end = self.0.iter().position(|byte| *byte == 0).unwrap_or(self.0.len());
         let text = &self.0[..end];
         self.0 = self.0.get(end + 1..).unwrap_or_default();
@@ -131,7 +136,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A number that says itself how long it is.
-    pub(super) fn length(&mut self) -> Option<usize> {
+    pub(crate) fn length(&mut self) -> Option<usize> {
         let number = match self.number(1)? {
             small @ 0..=0xfa => small,
             0xfc => self.number(2)?,
@@ -142,7 +147,7 @@ impl<'a> Reader<'a> {
         usize::try_from(number).ok()
     }
 
-    pub(super) fn text(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn text(&mut self) -> Option<&'a [u8]> {
         let length = self.length()?;
         self.take(length)
     }

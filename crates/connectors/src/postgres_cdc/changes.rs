@@ -9,7 +9,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::known::{Interest, Mode, Relations, row_text, texts_of, wanted_cells};
 use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
 use super::progress::{Progress, Table};
-use super::rows::{DELETE, INSERT, Rows, UPDATE_AFTER, UPDATE_BEFORE};
+use crate::cdc::{DELETE, INSERT, Rows, UPDATE_AFTER, UPDATE_BEFORE};
 
 /// Milliseconds from 1970 to 2000, from which PostgreSQL counts.
 const EPOCH_MS: i64 = 946_684_800_000;
@@ -163,8 +163,8 @@ impl Changes {
 #[cfg(test)]
 mod tests {
     use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, tuple, update};
-    use super::super::rows::Wanted;
     use super::*;
+    use crate::cdc::Wanted;
     use crate::schema::{DataType, Field};
     use crate::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
     use arrow::array::AsArray;
@@ -175,7 +175,7 @@ mod tests {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let table = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let wanted = Wanted::new(&table, &request, "shop", true).expect("both are there");
+        let wanted = Wanted::new(&table, &request, Some("shop"), true).expect("both are there");
         Changes::new(
             Interest { mode, wanted: Arc::new(wanted), key: vec!["id".into()], lacks_rows: false },
             progress,

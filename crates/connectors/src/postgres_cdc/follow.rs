@@ -1,108 +1,44 @@
-//! The thread that reads tables and follows their log. It tells rows together with how far it has come, so that both are in the same
-//! checkpoint or in none. What was lost with a connection is read again from there.
+//! Reads PostgreSQL's tables, and follows their log.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant};
 
-use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::channel::Signal;
 
 use super::changes::Changes;
 use super::progress::{Progress, Table};
 use super::stream::{News, Stream};
-use super::{Settings, Start, is_full, snapshot};
+use super::{Settings, Start, snapshot};
+use crate::cdc::{self, Log};
 use crate::postgres::Connection;
 
 /// How often to look whether the tables are still there.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Rows, and how far was read with them.
-pub(super) struct Event {
-    pub(super) batch: Option<RecordBatch>,
-    pub(super) progress: Progress,
-}
+pub(super) type Outlet = cdc::Outlet<Progress>;
 
-/// What the reader tells its thread.
-#[derive(Default)]
-pub(super) struct Wishes {
-    /// Complete checkpoints need nothing of the log before this place.
-    pub(super) confirmed: AtomicU64,
-    pub(super) is_gone: AtomicBool,
-}
+impl Log for Settings {
+    type Progress = Progress;
 
-impl Wishes {
-    /// Whether nobody wants more.
-    pub(super) fn are_over(&self) -> bool {
-        self.is_gone.load(Ordering::Relaxed)
-    }
-}
+    const NAME: &str = "postgres-cdc";
 
-/// Where rows go.
-pub(super) struct Outlet {
-    pub(super) events: SyncSender<OperatorResult<Event>>,
-    pub(super) waker: Arc<Signal>,
-    pub(super) wishes: Arc<Wishes>,
-    /// No earlier attempt of the job can still be there.
-    pub(super) is_first: bool,
-}
-
-impl Outlet {
-    /// Waits for room. False: nobody wants it any more.
-    pub(super) fn send(&self, batch: Option<RecordBatch>, progress: &Progress) -> bool {
-        let is_sent = self.events.send(Ok(Event { batch, progress: progress.clone() })).is_ok();
-        self.waker.notify();
-        is_sent
+    fn retries(&self) -> u32 {
+        self.retries
     }
 
-    /// The same, with something to do while there is no room.
-    fn send_while(
-        &self,
-        batch: Option<RecordBatch>,
-        progress: &Progress,
-        meanwhile: &mut dyn FnMut() -> OperatorResult<()>,
-    ) -> OperatorResult<bool> {
-        let mut event = Ok(Event { batch, progress: progress.clone() });
-        loop {
-            match self.events.try_send(event) {
-                Ok(()) => {
-                    self.waker.notify();
-                    return Ok(true);
-                }
-                Err(TrySendError::Disconnected(_)) => return Ok(false),
-                Err(TrySendError::Full(back)) => event = back,
-            }
-            meanwhile()?;
-            std::thread::sleep(Duration::from_millis(1));
-        }
+    fn is_bounded(&self) -> bool {
+        self.start == Start::Snapshot
     }
-}
 
-impl Settings {
-    /// Reads on from `told`, until it fails for good or nobody wants more.
-    pub(super) fn run(&self, mut told: Progress, outlet: Outlet) {
-        let mut attempts = 0;
-        loop {
-            let before = told.clone();
-            let Err(error) = self.attempt(&mut told, &outlet) else { break };
-            if told != before {
-                attempts = 0;
-            }
-            if !error.is_recoverable() || attempts >= self.retries || outlet.wishes.are_over() {
-                // Whoever waited may be gone.
-                let _ = outlet.events.send(Err(error));
-                break;
-            }
-            attempts += 1;
-            tracing::warn!("{error}; connecting again");
-            std::thread::sleep(Duration::from_millis(500) * attempts);
-        }
-        let waker = Arc::clone(&outlet.waker);
-        // Only then is the end seen.
-        drop(outlet);
-        waker.notify();
+    fn has_unread(progress: &Progress) -> bool {
+        progress.tables.is_empty() || progress.tables.iter().any(|table| !table.is_read)
+    }
+
+    fn needed_from(progress: &Progress) -> u64 {
+        progress.next
+    }
+
+    fn kept_checkpoints(&self) -> usize {
+        self.kept_checkpoints
     }
 
     fn attempt(&self, told: &mut Progress, outlet: &Outlet) -> OperatorResult<()> {
@@ -119,7 +55,9 @@ impl Settings {
         drop(connection);
         if is_wanted && self.start != Start::Snapshot { self.follow(told, outlet) } else { Ok(()) }
     }
+}
 
+impl Settings {
     fn follow(&self, told: &mut Progress, outlet: &Outlet) -> OperatorResult<()> {
         let mut stream = Stream::start(self, told.next, &outlet.wishes)?;
         let mut changes = Changes::new(self.interest.clone(), told.clone());
@@ -140,7 +78,7 @@ impl Settings {
                 self.look_around(&mut changes.progress.tables)?;
                 looked_at = Instant::now();
             }
-            if !is_full(&changes.rows) && stream.has_more()? {
+            if !changes.rows.is_full() && stream.has_more()? {
                 continue;
             }
             let batch = changes.finish()?;

@@ -7,7 +7,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::pgoutput::{Cell, Relation, Tuple};
 use super::progress::Table;
-use super::rows::Wanted;
+use crate::cdc::Wanted;
 use crate::formats::shorten;
 
 /// Which changes are told.

@@ -2,12 +2,13 @@
 //!
 //! - `setup`: what has to be there, and what to do about what is missing: the tables and their `columns`, the publication, the `slot`; `identity`: whether
 //!   it is still the same
-//! - `follow`: the thread that reads the tables, and then their log; `progress`: how far it has come
+//! - `follow`: reads the tables, and then their log; `progress`: how far it has come
 //! - `snapshot`: reads tables as they were where the log begins; `rewind`: what has changed in them since, of what is
 //!   `shown`
 //! - `stream`: the log as it comes; `pgoutput`: its messages; `known`: the tables in them; `changes`: from them to rows; `rows`: from rows to batches
 //! - `unread`: slots that nobody reads
-//! - `source`: hands the batches over, and confirms to the server what is in complete checkpoints
+//!
+//! [`cdc`](crate::cdc) hands the batches over, and says what is in complete checkpoints, for the server to be told.
 
 mod changes;
 mod columns;
@@ -23,7 +24,6 @@ mod setup;
 mod shown;
 mod slot;
 mod snapshot;
-mod source;
 mod stream;
 pub mod unread;
 
@@ -31,12 +31,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::known::{Interest, Mode};
-use self::options::APPEND_ONLY;
-use self::rows::{Rows, Wanted};
-use self::source::CdcSource;
+use crate::cdc::{APPEND_ONLY, CdcSource, Wanted, is_append_only, metadata_type};
 use crate::connector::{Connector, Given, MetadataKeys};
 use crate::error::ConnectorError;
-use crate::formats::BATCH_ROWS;
 use crate::formats::infinity::Infinity;
 use crate::jdbc::is_supported;
 use crate::options::Options;
@@ -46,14 +43,13 @@ use crate::table::{ScanRequest, ScanTable, TableDescriptor};
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[options::OPTIONS],
     source: Some(table_source),
-    metadata: Some(MetadataKeys { keys: rows::METADATA, type_of: rows::metadata_type, written: &[] }),
+    metadata: Some(MetadataKeys { keys: METADATA, type_of: metadata_type, written: &[] }),
     gives_changes: |given| !is_append_only(given),
     gives_upserts: |given| is_upsert(given) && !is_append_only(given),
     ..Connector::new("postgres-cdc")
 };
 
-/// A batch is handed on when its values are this long, however few rows it has.
-const MAX_BATCH_BYTES: usize = 8 << 20;
+const METADATA: &str = "'table_name', 'schema_name', 'database_name', 'op_ts' and 'row_kind'";
 
 /// Where to begin when there is no checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,14 +100,6 @@ impl Settings {
     }
 }
 
-fn is_full(rows: &Rows) -> bool {
-    rows.len() >= BATCH_ROWS || rows.num_bytes() >= MAX_BATCH_BYTES
-}
-
-fn is_append_only(given: &Given) -> bool {
-    given.get(APPEND_ONLY).is_some_and(|value| value.eq_ignore_ascii_case("true"))
-}
-
 fn is_upsert(given: &Given) -> bool {
     given.get("changelog-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("upsert"))
 }
@@ -159,8 +147,8 @@ fn table_source(
     }
     let debezium = options.within("debezium.");
     let (publication, create) = publication(&debezium)?;
-    let has_kinds = !options.bool(APPEND_ONLY, false)?;
-    let mut wanted = Wanted::new(table, request, &address.database, has_kinds)?;
+    let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
+    let mut wanted = Wanted::new(table, request, Some(&address.database), has_kinds)?;
     wanted.marks_unchanged = mode == Mode::Upsert && has_kinds;
     wanted.infinity = Infinity::of(options)?;
     let settings = Settings {

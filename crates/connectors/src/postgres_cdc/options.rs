@@ -1,9 +1,8 @@
 //! What may be given for a table of `postgres-cdc`.
 
+use crate::cdc::APPEND_ONLY;
 use crate::declared::{Declared, choice, flag, needless, secret, text};
 use crate::formats::infinity::INFINITY;
-
-pub(super) const APPEND_ONLY: &str = "scan.read-changelog-as-append-only.enabled";
 
 pub(super) const OPTIONS: &[Declared] = &[
     text("hostname", "required", ""),
@@ -33,7 +32,7 @@ pub(super) const OPTIONS: &[Declared] = &[
         "3",
         "so many checkpoints before the last can still be restored; the server keeps the log for them",
     ),
-    flag(APPEND_ONLY, "`false`", "every change is a new row; the metadata `row_kind` tells which"),
+    APPEND_ONLY,
     INFINITY,
     text("connect.timeout", "30 s", ""),
     text("connect.max-retries", "3", "after a lost connection"),

@@ -186,8 +186,8 @@ mod tests {
     use super::super::known::Mode;
     use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, update};
     use super::super::progress::{KeyColumn, Order};
-    use super::super::rows::Wanted;
     use super::*;
+    use crate::cdc::Wanted;
     use crate::schema::{DataType, Field};
     use crate::table::{ScanRequest, TableDescriptor};
 
@@ -195,7 +195,7 @@ mod tests {
         let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
         let of = TableDescriptor { columns, ..TableDescriptor::default() };
         let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
-        let wanted = Arc::new(Wanted::new(&of, &request, "shop", true).expect("both are there"));
+        let wanted = Arc::new(Wanted::new(&of, &request, Some("shop"), true).expect("both are there"));
         let interest = Interest { mode, wanted, key: Vec::new(), lacks_rows: false };
         let shown = Shown::parse("9:11:10").expect("a snapshot");
         let mut rewind = Rewind::new(&interest, std::slice::from_ref(table), shown);

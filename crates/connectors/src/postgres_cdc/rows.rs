@@ -1,161 +1,15 @@
-//! From the texts in which PostgreSQL writes values to batches of a table's columns.
+//! From the texts in which PostgreSQL writes values to the columns of batches.
 
-use std::sync::Arc;
-
-use arrow::array::{
-    ArrayRef, BinaryArray, Int8Array, RecordBatch, RecordBatchOptions, StringArray, TimestampMillisecondArray,
-};
-use arrow::compute::cast;
-use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::pgoutput::Cell;
-use crate::error::ConnectorError;
+use crate::cdc::Rows;
 use crate::formats::column::Column;
-use crate::formats::infinity::Infinity;
 use crate::formats::shorten;
-use crate::schema::{DataType, Field, TypeKind, to_arrow_schema};
-use crate::table::{ROW_KIND_COLUMN, ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
+use crate::schema::Field;
 use crate::text::time::{self, TimestampFormat};
 
-pub(super) const INSERT: i8 = 0;
-pub(super) const UPDATE_BEFORE: i8 = 1;
-pub(super) const UPDATE_AFTER: i8 = 2;
-pub(super) const DELETE: i8 = 3;
-
-pub(super) const METADATA: &str = "'table_name', 'schema_name', 'database_name', 'op_ts' and 'row_kind'";
-
-/// What is known of a row beside what is in it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Metadata {
-    Table,
-    Schema,
-    Database,
-    Time,
-    Kind,
-}
-
-impl Metadata {
-    fn of(key: &str) -> Option<Self> {
-        Some(match key {
-            "table_name" => Self::Table,
-            "schema_name" => Self::Schema,
-            "database_name" => Self::Database,
-            "op_ts" => Self::Time,
-            "row_kind" => Self::Kind,
-            _ => return None,
-        })
-    }
-}
-
-/// The type of a metadata column.
-pub(super) fn metadata_type(key: &str) -> Option<DataType> {
-    let kind = match Metadata::of(key)? {
-        Metadata::Time => TypeKind::TimestampLtz(3),
-        _ => DataType::string().kind,
-    };
-    Some(DataType::from(kind).not_null())
-}
-
-/// What is read of each row.
-#[derive(Debug, Clone)]
-pub(super) struct Wanted {
-    /// Those of the table, and behind them what else.
-    pub(super) columns: Vec<Field>,
-    metadata: Vec<(Metadata, Field)>,
-    /// For each column of the output, its number in `columns` or, behind them, in `metadata`.
-    output: Vec<usize>,
-    database: String,
-    /// Whether a row's kind is told.
-    has_kinds: bool,
-    /// Whether [`UNCHANGED_COLUMN`] is: whoever gets the rows knows the ones before.
-    pub(super) marks_unchanged: bool,
-    /// What becomes of times that a column does not hold.
-    pub(super) infinity: Infinity,
-}
-
-impl Wanted {
-    pub(super) fn new(
-        table: &TableDescriptor,
-        request: &ScanRequest,
-        database: &str,
-        has_kinds: bool,
-    ) -> Result<Self, ConnectorError> {
-        let (mut columns, mut metadata, mut places) = (Vec::new(), Vec::new(), Vec::new());
-        for wanted in &request.projection {
-            match wanted.checked_sub(table.columns.len()) {
-                None => {
-                    places.push((false, columns.len()));
-                    columns.push(table.columns[*wanted].clone());
-                }
-                Some(number) => {
-                    let column = &table.metadata_columns[number];
-                    let known = Metadata::of(&column.key).ok_or_else(|| {
-                        let (key, name) = (&column.key, &table.name);
-                        ConnectorError::invalid(format!("there is no metadata '{key}' (table `{name}`)"))
-                    })?;
-                    places.push((true, metadata.len()));
-                    metadata.push((known, Field::new(&column.name, column.data_type.clone())));
-                }
-            }
-        }
-        let place = |(is_metadata, at): (bool, usize)| if is_metadata { columns.len() + at } else { at };
-        let output = places.into_iter().map(place).collect();
-        let database = database.to_owned();
-        let (marks_unchanged, infinity) = (false, Infinity::default());
-        Ok(Self { columns, metadata, output, database, has_kinds, marks_unchanged, infinity })
-    }
-}
-
-/// Collects rows.
-pub(super) struct Rows {
-    wanted: Arc<Wanted>,
-    columns: Vec<Column>,
-    kinds: Vec<i8>,
-    /// Milliseconds since the epoch.
-    times: Vec<i64>,
-    /// Which table each row is of: a number of `names`.
-    tables: Vec<u32>,
-    names: Vec<(String, String)>,
-    /// Rows with values that an update has left as they were, and a bit for each such column of the output.
-    unchanged: Vec<(usize, Vec<u8>)>,
-    schema: SchemaRef,
-}
-
 impl Rows {
-    pub(super) fn new(wanted: Arc<Wanted>) -> Self {
-        let fields = wanted.output.iter().map(|at| match at.checked_sub(wanted.columns.len()) {
-            None => wanted.columns[*at].clone(),
-            Some(at) => wanted.metadata[at].1.clone(),
-        });
-        let mut fields: Vec<_> =
-            to_arrow_schema(&fields.collect::<Vec<_>>()).fields().iter().cloned().collect();
-        if wanted.has_kinds {
-            fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
-        }
-        if wanted.marks_unchanged {
-            fields.push(Arc::new(ArrowField::new(UNCHANGED_COLUMN, ArrowType::Binary, true)));
-        }
-        Self {
-            columns: wanted.columns.iter().map(|column| Column::new(&column.data_type)).collect(),
-            kinds: Vec::new(),
-            times: Vec::new(),
-            tables: Vec::new(),
-            names: Vec::new(),
-            unchanged: Vec::new(),
-            schema: Arc::new(Schema::new(fields)),
-            wanted,
-        }
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.kinds.len()
-    }
-
-    pub(super) fn num_bytes(&self) -> usize {
-        self.columns.iter().map(Column::num_bytes).sum()
-    }
-
     /// Appends a value of the row that [`Rows::end`] ends.
     ///
     /// # Errors
@@ -182,20 +36,6 @@ impl Rows {
         Err(OperatorError::fatal(format!("column `{name}` of type {data_type}: {reason}")))
     }
 
-    /// `has_value`: what is pushed for it counts where nobody has the row before.
-    pub(super) fn mark_unchanged(&mut self, column: usize, has_value: bool) {
-        let row = self.kinds.len();
-        if self.unchanged.last().is_none_or(|(last, _)| *last != row) {
-            let mut marks = vec![0; self.wanted.output.len().div_ceil(8)];
-            marks.extend(has_value.then_some(1));
-            self.unchanged.push((row, marks));
-        }
-        let Some((_, marks)) = self.unchanged.last_mut() else { return };
-        for (at, _) in self.wanted.output.iter().enumerate().filter(|(_, wanted)| **wanted == column) {
-            marks[at / 8] |= 1 << (at % 8);
-        }
-    }
-
     /// Appends something in place of a value that nobody knows: NULL, unless the column has none.
     pub(super) fn push_unknown(&mut self, column: usize) -> OperatorResult<()> {
         let (into, Field { name, data_type }) = (&mut self.columns[column], &self.wanted.columns[column]);
@@ -215,62 +55,6 @@ impl Rows {
             return Err(OperatorError::fatal(format!("column `{name}` of type {data_type}: {reason}")));
         }
         Ok(())
-    }
-
-    /// Ends a row, all of whose values were appended.
-    pub(super) fn end(&mut self, kind: i8, time: i64, (schema, table): (&str, &str)) {
-        self.kinds.push(kind);
-        if self.wanted.metadata.is_empty() {
-            return;
-        }
-        self.times.push(time);
-        // Rows of a table mostly follow each other.
-        let is_same = |(of, name): &(String, String)| of == schema && name == table;
-        let number = self.names.iter().rposition(is_same).unwrap_or_else(|| {
-            self.names.push((schema.to_owned(), table.to_owned()));
-            self.names.len() - 1
-        });
-        self.tables.push(number as u32);
-    }
-
-    /// The rows collected.
-    pub(super) fn finish(&mut self) -> OperatorResult<RecordBatch> {
-        let kinds = std::mem::take(&mut self.kinds);
-        let columns = self.columns.iter_mut().map(Column::finish).collect::<Result<Vec<_>, _>>()?;
-        let known = self.wanted.metadata.iter().map(|(metadata, field)| self.known(*metadata, field, &kinds));
-        let all = columns.into_iter().map(Ok).chain(known).collect::<OperatorResult<Vec<_>>>()?;
-        (self.times, self.tables) = (Vec::new(), Vec::new());
-        let mut output: Vec<ArrayRef> = self.wanted.output.iter().map(|at| all[*at].clone()).collect();
-        let options = RecordBatchOptions::new().with_row_count(Some(kinds.len()));
-        let count = kinds.len();
-        if self.wanted.has_kinds {
-            output.push(Arc::new(Int8Array::from(kinds)));
-        }
-        if self.wanted.marks_unchanged {
-            let mut marked = std::mem::take(&mut self.unchanged).into_iter().peekable();
-            let marks = (0..count).map(|row| marked.next_if(|(at, _)| *at == row).map(|(_, marks)| marks));
-            output.push(Arc::new(marks.collect::<BinaryArray>()));
-        }
-        Ok(RecordBatch::try_new_with_options(self.schema.clone(), output, &options)?)
-    }
-
-    fn known(&self, metadata: Metadata, field: &Field, kinds: &[i8]) -> OperatorResult<ArrayRef> {
-        let names = || self.tables.iter().map(|number| &self.names[*number as usize]);
-        let array: ArrayRef = match metadata {
-            Metadata::Table => Arc::new(StringArray::from_iter_values(names().map(|(_, table)| table))),
-            Metadata::Schema => Arc::new(StringArray::from_iter_values(names().map(|(schema, _)| schema))),
-            Metadata::Database => {
-                Arc::new(StringArray::from_iter_values(kinds.iter().map(|_| &self.wanted.database)))
-            }
-            Metadata::Time => {
-                Arc::new(TimestampMillisecondArray::from(self.times.clone()).with_timezone("UTC"))
-            }
-            Metadata::Kind => {
-                let text = |kind: &i8| ["+I", "-U", "+U", "-D"][*kind as usize];
-                Arc::new(StringArray::from_iter_values(kinds.iter().map(text)))
-            }
-        };
-        Ok(cast(&array, &field.data_type.to_arrow())?)
     }
 }
 
@@ -309,13 +93,17 @@ fn push_text(column: &mut Column, text: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use arrow::array::AsArray;
     use arrow::datatypes::TimestampMillisecondType;
 
     use super::*;
+    use crate::cdc::{DELETE, UPDATE_AFTER, Wanted, metadata_type};
     use crate::formats::Encoder;
     use crate::formats::csv::{CsvEncoder, CsvOptions};
-    use crate::table::MetadataColumn;
+    use crate::schema::TypeKind;
+    use crate::table::{MetadataColumn, ROW_KIND_COLUMN, ScanRequest, TableDescriptor};
 
     fn table() -> TableDescriptor {
         let kinds = [
@@ -342,7 +130,7 @@ mod tests {
     #[test]
     fn texts_become_values() {
         let request = ScanRequest { projection: vec![7, 0, 1, 2, 3, 4, 5, 6, 8], ..ScanRequest::default() };
-        let wanted = Wanted::new(&table(), &request, "shop", true).expect("all are there");
+        let wanted = Wanted::new(&table(), &request, Some("shop"), true).expect("all are there");
         let mut rows = Rows::new(Arc::new(wanted));
         let texts: [&[u8]; 6] =
             [b"1", b"t", b"\\x00ff", b"2024-02-29 10:00:00.5+00", b"12.30", b"2024-02-29"];
@@ -374,7 +162,7 @@ mod tests {
     #[test]
     fn a_value_that_does_not_fit_is_named_with_its_column() {
         let request = ScanRequest { projection: vec![0, 2], ..ScanRequest::default() };
-        let wanted = Wanted::new(&table(), &request, "shop", true).expect("all are there");
+        let wanted = Wanted::new(&table(), &request, Some("shop"), true).expect("all are there");
         let mut rows = Rows::new(Arc::new(wanted));
         let error = rows.push(0, Cell::Text(b"many")).expect_err("no number").to_string();
         assert!(error.contains("column `id` of type BIGINT") && error.contains("many"), "{error}");

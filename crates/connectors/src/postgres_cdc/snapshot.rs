@@ -7,10 +7,10 @@ use super::known::{Interest, row_text};
 use super::pgoutput::{Cell, lsn_of};
 use super::progress::{Key, KeyColumn, Order, Progress, Table};
 use super::rewind::{Before, Rewind, Texts, Was};
-use super::rows::{DELETE, INSERT, Rows, Wanted};
 use super::shown::Shown;
 use super::stream::{News, Stream};
-use super::{Settings, Start, is_full};
+use super::{Settings, Start};
+use crate::cdc::{DELETE, INSERT, Rows, Wanted};
 use crate::postgres::{Connection, literal, quoted};
 
 /// The query for the rows behind a key: the columns of the key, then those that are wanted.
@@ -201,7 +201,7 @@ impl Settings {
                 None if !is_counted => rows.end(INSERT, 0, name),
                 None => push(&mut rows, &row, INSERT, name).map_err(wrong)?,
             }
-            if is_full(&rows) {
+            if rows.is_full() {
                 let last = key.iter().map(|text| String::from_utf8_lossy(text).into_owned()).collect();
                 told.tables[at].last = Some(last);
                 if !outlet.send(Some(rows.finish()?), told) {

@@ -10,9 +10,9 @@ use bytes::{Buf, Bytes};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::Settings;
-use super::follow::Wishes;
 use super::pgoutput::{Lsn, shown};
 use super::setup::one;
+use crate::cdc::Wishes;
 use crate::databases::Failure;
 use crate::postgres::{Connection, literal, quoted};
 use streamkeeper_dataflow::notice;

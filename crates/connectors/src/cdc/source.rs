@@ -12,34 +12,30 @@ use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnum
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::follow::{Event, Outlet, Wishes};
-use super::pgoutput::Lsn;
-use super::progress::Progress;
-use super::{Settings, Start};
+use super::follow::{Event, Log, Outlet, Wishes, run};
 use crate::split_queue::SplitQueue;
 use streamkeeper_dataflow::notice::Notices;
 
 const SPLIT: &str = "log";
 
-#[derive(Clone)]
-pub(super) struct CdcSource(pub(super) Arc<Settings>);
+pub(crate) struct CdcSource<L>(pub(crate) Arc<L>);
 
-fn encode(progress: &Progress) -> OperatorResult<Split> {
+fn encode(progress: &impl serde::Serialize) -> OperatorResult<Split> {
     let payload = serde_json::to_vec(progress).map_err(OperatorError::fatal)?;
     Ok(Split { id: SPLIT.to_owned(), payload, watermark: MIN_WATERMARK })
 }
 
-impl Source<RecordBatch> for CdcSource {
+impl<L: Log> Source<RecordBatch> for CdcSource<L> {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         Ok(Box::new(match restored {
             Some(stored) => SplitQueue::restored(stored)?,
-            None => SplitQueue([encode(&Progress::default())?].into()),
+            None => SplitQueue([encode(&L::Progress::default())?].into()),
         }))
     }
 
     fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
         Ok(Box::new(Reader {
-            settings: self.0.clone(),
+            log: self.0.clone(),
             context: context.without_state(),
             following: None,
             checkpoints: VecDeque::new(),
@@ -48,36 +44,36 @@ impl Source<RecordBatch> for CdcSource {
     }
 
     fn is_bounded(&self) -> bool {
-        self.0.start == Start::Snapshot
+        self.0.is_bounded()
     }
 }
 
-struct Reader {
-    settings: Arc<Settings>,
+struct Reader<L: Log> {
+    log: Arc<L>,
     context: OperatorContext,
-    following: Option<Following>,
+    following: Option<Following<L::Progress>>,
     /// What each needs of the log.
-    checkpoints: VecDeque<(CheckpointId, Lsn)>,
+    checkpoints: VecDeque<(CheckpointId, u64)>,
     /// The same of the newest that are complete.
-    complete: VecDeque<Lsn>,
+    complete: VecDeque<u64>,
 }
 
-struct Following {
+struct Following<P> {
     /// All that was returned.
-    progress: Progress,
-    events: Receiver<OperatorResult<Event>>,
+    progress: P,
+    events: Receiver<OperatorResult<Event<P>>>,
     wishes: Arc<Wishes>,
 }
 
-impl Drop for Following {
+impl<P> Drop for Following<P> {
     fn drop(&mut self) {
         self.wishes.is_gone.store(true, Ordering::Relaxed);
     }
 }
 
-impl SourceReader<RecordBatch> for Reader {
+impl<L: Log> SourceReader<RecordBatch> for Reader<L> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let progress: Progress = serde_json::from_slice(&split.payload).map_err(|e| {
+        let progress: L::Progress = serde_json::from_slice(&split.payload).map_err(|e| {
             OperatorError::fatal(format!("split {} is not one of a database's log: {e}", split.id))
         })?;
         let (send, events) = sync_channel(4);
@@ -88,12 +84,12 @@ impl SourceReader<RecordBatch> for Reader {
             wishes: wishes.clone(),
             is_first: self.context.attempt == 0,
         };
-        let (settings, from, notices) = (self.settings.clone(), progress.clone(), Notices::current());
+        let (log, from, notices) = (self.log.clone(), progress.clone(), Notices::current());
         std::thread::Builder::new()
-            .name("postgres-cdc".into())
+            .name(L::NAME.into())
             .spawn(move || {
                 notices.enter();
-                settings.run(from, outlet);
+                run(&*log, from, outlet);
             })
             .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
         self.following = Some(Following { progress, events, wishes });
@@ -120,12 +116,8 @@ impl SourceReader<RecordBatch> for Reader {
         }
     }
 
-    /// Until the tables are read there is more of them, however long the database takes.
     fn has_unread(&self, _: &str) -> bool {
-        self.following.as_ref().is_some_and(|following| {
-            let tables = &following.progress.tables;
-            tables.is_empty() || tables.iter().any(|table| !table.is_read)
-        })
+        self.following.as_ref().is_some_and(|following| L::has_unread(&following.progress))
     }
 
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
@@ -134,7 +126,7 @@ impl SourceReader<RecordBatch> for Reader {
 
     fn on_checkpoint(&mut self, checkpoint: CheckpointId) {
         if let Some(following) = &self.following {
-            self.checkpoints.push_back((checkpoint, following.progress.next));
+            self.checkpoints.push_back((checkpoint, L::needed_from(&following.progress)));
         }
     }
 
@@ -146,7 +138,7 @@ impl SourceReader<RecordBatch> for Reader {
             }
         }
         // An earlier one can be restored as well, as long as the server has the log behind it.
-        while self.complete.len() > self.settings.kept_checkpoints {
+        while self.complete.len() > self.log.kept_checkpoints() {
             if let (Some(next), Some(following)) = (self.complete.pop_front(), &self.following) {
                 following.wishes.confirmed.store(next, Ordering::Relaxed);
             }

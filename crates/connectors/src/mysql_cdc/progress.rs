@@ -1,0 +1,126 @@
+//! How far tables and their log were read: what a checkpoint holds.
+//!
+//! Invariant: what was told is, of each table, the rows that its [`Read`] names, as they were at the place in the log.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::layout::Layout;
+use super::place::{Gtids, Offset};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// What tells the server of the offsets from others; empty: nothing was begun.
+    pub(super) server: String,
+    /// The patterns of databases and tables.
+    pub(super) names: String,
+    /// The server's time zone when the job began. A row that is taken back must have the values that it was told with.
+    pub(super) zone: String,
+    pub(super) at: Place,
+    /// How many changes were told of the transaction behind `at`, or passed over, in tables that fit the patterns.
+    pub(super) within: u64,
+    #[serde(with = "shared")]
+    pub(super) tables: Arc<Tables>,
+}
+
+/// A place between two transactions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Place {
+    pub(super) offset: Offset,
+    /// `None`: the server has none, or reading began where they are not known.
+    pub(super) gtids: Option<Gtids>,
+    /// Transactions are passed over until one is of this time, in milliseconds since the epoch.
+    pub(super) not_before: Option<i64>,
+    /// XA transactions that are prepared and not decided: their ids, and their events in Base64.
+    pub(super) prepared: Vec<(String, String)>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tables {
+    pub(super) read: Vec<Table>,
+    /// The newest of those that the log has made under other names: tools change a table by giving its name to a copy.
+    pub(super) others: Vec<(Name, Layout)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Name {
+    pub(super) database: String,
+    pub(super) table: String,
+}
+
+impl Name {
+    /// As in a statement.
+    pub(super) fn quoted(&self) -> String {
+        format!("{}.{}", quoted(&self.database), quoted(&self.table))
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.database, self.table)
+    }
+}
+
+pub(super) fn quoted(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Table {
+    pub(super) name: Name,
+    #[serde(with = "shared")]
+    pub(super) layout: Arc<Layout>,
+    /// `None`: the layout is that of the place in the log.
+    pub(super) assumed: Option<Assumed>,
+    pub(super) read: Read,
+}
+
+/// A layout that the server has shown at a later place than was read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Assumed {
+    pub(super) at: Offset,
+    /// Rows were told by it.
+    pub(super) is_used: bool,
+}
+
+/// Which rows of a table were told.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Read {
+    Nothing,
+    /// Those up to the one with these values of the key, as the server writes them; without values none.
+    UpTo {
+        key: Vec<KeyColumn>,
+        last: Vec<Vec<u8>>,
+    },
+    /// Some, of a table without a key.
+    Some,
+    All,
+}
+
+/// A column of the key in whose order a table is read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KeyColumn {
+    pub(super) name: String,
+    /// Of a text.
+    pub(super) collation: Option<String>,
+}
+
+/// Progress is copied with each batch, and tables seldom change.
+mod shared {
+    use super::{Arc, Deserialize, Serialize};
+
+    pub(super) fn serialize<T: Serialize, S: serde::Serializer>(
+        value: &Arc<T>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        T::serialize(value, to)
+    }
+
+    pub(super) fn deserialize<'a, T: Deserialize<'a>, D: serde::Deserializer<'a>>(
+        from: D,
+    ) -> Result<Arc<T>, D::Error> {
+        T::deserialize(from).map(Arc::new)
+    }
+}
