@@ -15,6 +15,7 @@ mod datagen;
 pub mod date_format;
 pub mod declared;
 pub mod decode;
+mod elasticsearch;
 pub mod encode;
 mod error;
 mod filesystem;

@@ -192,7 +192,7 @@ fn write_nullable(
 }
 
 /// Appends a string in quotes; only quotes, backslashes and control characters are escaped.
-pub(super) fn write_string(mut text: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn write_string(mut text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     loop {
         let (plain, rest) = text.split_at(plain_length(text));

@@ -1,0 +1,118 @@
+//! Changes that wait, and the request that they make. Does no I/O.
+//!
+//! Invariant: a request has each document once, so that whichever of its changes are sent again, none overtakes a later one.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io::Write as _;
+use std::ops::Range;
+
+/// What is done to a document.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verb {
+    /// It is this and nothing else.
+    Index,
+    /// It has these fields, beside those that others have written.
+    Update,
+    Delete,
+    /// The old row of an update: it is deleted, unless the new row is the same document.
+    Retract,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Action {
+    pub(super) verb: Verb,
+    /// Where in the bytes its index and id are, and its document.
+    pub(super) target: Range<usize>,
+    pub(super) document: Range<usize>,
+}
+
+impl Action {
+    pub(super) fn deletes(&self) -> bool {
+        matches!(self.verb, Verb::Delete | Verb::Retract)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Bulk {
+    pub(super) bytes: Vec<u8>,
+    pub(super) actions: Vec<Action>,
+}
+
+impl Bulk {
+    pub(super) fn clear(&mut self) {
+        self.bytes.clear();
+        self.actions.clear();
+    }
+
+    /// Of the changes of each document, one that does what they all do.
+    pub(super) fn merged(&self) -> Vec<Action> {
+        let mut merged: Vec<Action> = Vec::with_capacity(self.actions.len());
+        // Where a document's change is, and whether it was deleted on the way.
+        let mut known: HashMap<&[u8], (usize, bool)> = HashMap::with_capacity(self.actions.len());
+        for action in &self.actions {
+            match known.entry(&self.bytes[action.target.clone()]) {
+                Entry::Vacant(entry) => {
+                    entry.insert((merged.len(), action.verb == Verb::Delete));
+                    merged.push(action.clone());
+                }
+                Entry::Occupied(entry) => {
+                    let (at, was_deleted) = entry.into_mut();
+                    *was_deleted |= action.verb == Verb::Delete;
+                    let verb =
+                        if action.verb == Verb::Update && *was_deleted { Verb::Index } else { action.verb };
+                    merged[*at] = Action { verb, ..action.clone() };
+                }
+            }
+        }
+        merged
+    }
+
+    /// The body of a request with some of them.
+    pub(super) fn body(&self, actions: &[Action], conflict_retries: i32) -> Vec<u8> {
+        let mut body = Vec::with_capacity(self.bytes.len() + 64 * actions.len());
+        for Action { verb, target, document } in actions {
+            let (name, before, behind) = match verb {
+                Verb::Index => ("{\"index\":{", "", "\n"),
+                Verb::Update => ("{\"update\":{", "{\"doc\":", ",\"doc_as_upsert\":true}\n"),
+                Verb::Delete | Verb::Retract => ("{\"delete\":{", "", ""),
+            };
+            body.extend_from_slice(name.as_bytes());
+            body.extend_from_slice(&self.bytes[target.clone()]);
+            if *verb == Verb::Update && conflict_retries > 0 {
+                let _ = write!(body, ",\"retry_on_conflict\":{conflict_retries}");
+            }
+            for part in [b"}}\n", before.as_bytes(), &self.bytes[document.clone()], behind.as_bytes()] {
+                body.extend_from_slice(part);
+            }
+        }
+        body
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_changes_of_a_document_become_one() {
+        let mut bulk = Bulk::default();
+        let changes = [
+            (Verb::Update, "a", "1"),
+            (Verb::Retract, "b", ""),
+            (Verb::Delete, "c", ""),
+            (Verb::Update, "b", "2"),
+            (Verb::Update, "c", "3"),
+            (Verb::Retract, "a", ""),
+            (Verb::Retract, "c", ""),
+            (Verb::Update, "c", "4"),
+        ];
+        for (verb, target, document) in changes {
+            let at = bulk.bytes.len();
+            bulk.bytes.extend([target, document].concat().bytes());
+            bulk.actions.push(Action { verb, target: at..at + 1, document: at + 1..bulk.bytes.len() });
+        }
+        let expected = "{\"delete\":{a}}\n{\"update\":{b,\"retry_on_conflict\":2}}\n{\"doc\":2,\"doc_as_upsert\":true}\n{\"index\":{c}}\n4\n";
+        assert_eq!(String::from_utf8_lossy(&bulk.body(&bulk.merged(), 2)), expected);
+    }
+}

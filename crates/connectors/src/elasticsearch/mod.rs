@@ -1,0 +1,224 @@
+//! `elasticsearch-7`, `opensearch` and their other versions: rows as documents of an index, by the options of Flink's connectors.
+//!
+//! - `target`: the index and the id of a row
+//! - `bulk`: changes that wait, as a request; `answer`: what the server has done with each
+//! - `sink`: sends them, until all are taken
+
+mod answer;
+mod bulk;
+mod sink;
+mod target;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_net::blocking::{Client, Server};
+use streamkeeper_net::client::{ClientSettings, Tls};
+
+use self::sink::{Backoff, SearchSink};
+use self::target::Target;
+use crate::connector::{Connector, SinkConnector};
+use crate::databases::{Mode, Trust};
+use crate::declared::{Declared, choice, flag, ignored, needless, only, secret, text};
+use crate::error::ConnectorError;
+use crate::formats::json::{self, JsonOptions};
+use crate::options::Options;
+use crate::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+
+/// All speak the same `_bulk`.
+pub(crate) const fn named(name: &'static str) -> Connector {
+    Connector { name, ..CONNECTOR }
+}
+
+const CONNECTOR: Connector = Connector {
+    options: &[&OPTIONS],
+    sink: Some(SinkConnector {
+        accepts: |table| match table.primary_key.is_empty() {
+            true => ChangelogSupport::InsertOnly,
+            false => ChangelogSupport::Upsert,
+        },
+        keys: |table| (!table.primary_key.is_empty()).then(|| table.primary_key.clone()),
+        ..SinkConnector::new(table_sink)
+    }),
+    ..Connector::new("")
+};
+
+/// Of a request, whatever the options say: servers refuse one of 100 MB.
+const MAX_BYTES: u64 = 32 << 20;
+/// Of an answer, and so of a request's changes: each may be answered by an error.
+const MAX_ANSWER_BYTES: usize = 256 << 20;
+const MAX_ACTIONS: usize = 100_000;
+
+static OPTIONS: [Declared; 30] = [
+    text("hosts", "required", "`http://HOST:PORT` or `https://…`; several with `;`, which take turns"),
+    text("index", "required", "a name, which may have [a part of the row](#an-index-for-each-day) in it"),
+    text(
+        "index.suffix.field.name",
+        "none",
+        "another way to say that the index ends with the value of this column",
+    ),
+    text("index.suffix.field.length", "all", "with so many characters of it"),
+    text("document-id.key-delimiter", "`_`", "between the columns of the PRIMARY KEY in a document's id"),
+    text("document-type", "none", "required for `elasticsearch-6`; later servers have no types"),
+    text("username", "none", ""),
+    secret("password", "none", ""),
+    text(
+        "ssl.certificate-authorities",
+        "the system's",
+        "a file of PEM with whom to trust, such as `http_ca.crt`; an addition to Flink",
+    ),
+    text("ssl.certificate-fingerprint", "none", "is refused: give the certificate itself, as above"),
+    flag(
+        "allow-insecure",
+        "`false`",
+        "takes any certificate: others cannot listen, but can pretend to be the server",
+    ),
+    text("connection.path-prefix", "none", "what stands before `/_bulk`"),
+    text("connection.timeout", "30 s", "for a connection to be made"),
+    text("socket.timeout", "2 min", "for an answer"),
+    text("sink.bulk-flush.max-actions", "1000", "so many changes make a request; 0: no limit but 100,000"),
+    text("sink.bulk-flush.max-size", "2mb", "and so many bytes; 0: no limit but 32mb"),
+    text(
+        "sink.bulk-flush.interval",
+        "1 s",
+        "what waits is sent at least this often; 0: only then and at checkpoints",
+    ),
+    choice(
+        "sink.bulk-flush.backoff.strategy",
+        &["EXPONENTIAL", "CONSTANT", "DISABLED"],
+        "how the pauses between attempts grow, or that there is one attempt",
+    ),
+    text("sink.bulk-flush.backoff.max-retries", "8", "attempts in a row of which the server takes nothing"),
+    text("sink.bulk-flush.backoff.delay", "100 ms", "the first pause"),
+    text(
+        "sink.retry-on-conflicts",
+        "0",
+        "how often the server itself tries again when somebody else changes the same document",
+    ),
+    choice(
+        "failure-handler",
+        &["fail", "retry-rejected", "ignore"],
+        "the same, or a document that the server will never take is counted as lost, and the job goes on",
+    ),
+    text("format", "`json`", "the only one, with [its options](formats.md#json)"),
+    only("sink.delivery-guarantee", "at-least-once"),
+    only("sink.flush-on-checkpoint", "true"),
+    ignored("sink.parallelism"),
+    needless("connection.request-timeout"),
+    needless("connection.max-retry-timeout"),
+    needless("sink.bulk-flush.max-buffered-actions"),
+    needless("sink.bulk-flush.max-in-flight-actions"),
+];
+
+fn table_sink(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+    if let Some(format) = options.get("format").filter(|format| *format != "json") {
+        return Err(options.invalid("format", format, "json"));
+    }
+    options.declare("json.", &[json::OPTIONS]);
+    json::check(&table.columns)?;
+    if !table.primary_key.is_empty() {
+        request.warn_of_emptied(table, options);
+    }
+    let max_actions = options.number::<i64>("sink.bulk-flush.max-actions")?.unwrap_or(1000);
+    let max_bytes = options.memory_size("sink.bulk-flush.max-size", 2 << 20)?;
+    let sink = SearchSink {
+        servers: servers(&table.name, options)?,
+        target: Target::new(table, request, options)?,
+        columns: table.columns.clone(),
+        json: JsonOptions::from_options(options, "json")?,
+        has_kinds: request.changelog,
+        conflict_retries: options.number::<i32>("sink.retry-on-conflicts")?.unwrap_or(0).max(0),
+        max_actions: usize::try_from(max_actions)
+            .ok()
+            .filter(|most| *most > 0)
+            .map_or(MAX_ACTIONS, |most| most.min(MAX_ACTIONS)),
+        max_bytes: if max_bytes == 0 { MAX_BYTES } else { max_bytes.min(MAX_BYTES) } as usize,
+        interval: options.duration("sink.bulk-flush.interval", Duration::from_secs(1))?,
+        backoff: backoff(options)?,
+        ignores_failures: match options
+            .get("failure-handler")
+            .map(|name| name.to_ascii_lowercase().replace('_', "-"))
+            .as_deref()
+        {
+            None | Some("fail" | "retry-rejected") => false,
+            Some("ignore") => true,
+            Some(other) => {
+                return Err(options.invalid("failure-handler", other, "fail, retry-rejected or ignore"));
+            }
+        },
+    };
+    let hosts: Vec<&str> = sink.servers.iter().map(Server::url).collect();
+    let description = format!(
+        "{} {} ({})",
+        options.whole("connector").unwrap_or_default(),
+        hosts.join(";"),
+        options.required("index")?
+    );
+    Ok((Arc::new(sink), description))
+}
+
+fn backoff(options: &Options<'_>) -> Result<Backoff, ConnectorError> {
+    let options = options.within("sink.bulk-flush.backoff.");
+    let retries = options.number("max-retries")?.unwrap_or(8);
+    let delay = options.duration("delay", Duration::from_millis(100))?;
+    match options.get("strategy").map(str::to_ascii_uppercase).as_deref() {
+        None | Some("EXPONENTIAL") => Ok(Backoff { retries, delay, doubles: true }),
+        Some("CONSTANT") => Ok(Backoff { retries, delay, doubles: false }),
+        Some("DISABLED" | "NONE") => Ok(Backoff { retries: 0, delay, doubles: false }),
+        Some(other) => Err(options.invalid("strategy", other, "EXPONENTIAL, CONSTANT or DISABLED")),
+    }
+}
+
+fn servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorError> {
+    options.refuse(
+        "ssl.certificate-fingerprint",
+        "give the file with that certificate as 'ssl.certificate-authorities'",
+    )?;
+    let mode = if options.bool("allow-insecure", false)? { Mode::Require } else { Mode::VerifyFull };
+    let trust = Trust { mode, trusted: options.path("ssl.certificate-authorities"), own: None };
+    let tls: Tls = Arc::new(move || {
+        trust.config().map(Arc::new).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))
+    });
+    let time = |name, seconds| {
+        let usual = Duration::from_secs(seconds);
+        options.duration(name, usual).map(|time| if time.is_zero() { usual } else { time })
+    };
+    let settings = ClientSettings {
+        idleness: time("socket.timeout", 120)?,
+        ..ClientSettings::new(time("connection.timeout", 30)?, tls)
+    };
+    let client = Client::new(settings, MAX_ANSWER_BYTES);
+    let given = |name| options.get(name).filter(|text| !text.is_empty());
+    let login = match (given("username"), given("password")) {
+        (Some(user), Some(password)) => Some(format!("{user}:{password}")),
+        (None, None) => None,
+        _ => {
+            return Err(ConnectorError::invalid(format!(
+                "table `{table}`: 'username' and 'password' must be set at the same time"
+            )));
+        }
+    };
+    let prefix = given("connection.path-prefix")
+        .map(|prefix| format!("/{}", prefix.trim_matches('/')))
+        .unwrap_or_default();
+    let hosts = options.required("hosts")?;
+    let server = |host: &str| {
+        Server::new(
+            &format!("{}{prefix}", host.trim().trim_end_matches('/')),
+            login.as_deref(),
+            client.clone(),
+        )
+    };
+    let servers: Option<Vec<Server>> =
+        hosts.split(';').filter(|host| !host.trim().is_empty()).map(server).collect();
+    servers
+        .filter(|servers| !servers.is_empty())
+        .ok_or_else(|| options.invalid("hosts", hosts, "http://HOST:PORT, or several with ;"))
+}

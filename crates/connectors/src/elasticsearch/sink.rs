@@ -1,0 +1,239 @@
+//! Sends changes until the server has taken them all.
+//!
+//! A subtask has one request on its way and waits for it: so changes keep their order, a slow server holds the job back, and a checkpoint is
+//! complete only when all before it is in the index.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::{AsArray, RecordBatch};
+use arrow::datatypes::Int8Type;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_net::answer::Meaning;
+use streamkeeper_net::blocking::{Method, Server, StatusCode};
+
+use super::answer::{Outcome, PATH, is_of_an_id, outcomes};
+use super::bulk::{Action, Bulk, Verb};
+use super::target::Target;
+use crate::cdc::{DELETE, UPDATE_BEFORE};
+use crate::formats::json::{JsonEncoder, JsonOptions};
+use crate::formats::{Encoder, shorten};
+use crate::schema::Field;
+
+/// Whatever the options or the server ask for.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy)]
+pub(super) struct Backoff {
+    pub(super) retries: u32,
+    pub(super) delay: Duration,
+    pub(super) doubles: bool,
+}
+
+#[derive(Clone)]
+pub(super) struct SearchSink {
+    pub(super) servers: Vec<Server>,
+    pub(super) target: Target,
+    pub(super) columns: Vec<Field>,
+    pub(super) json: JsonOptions,
+    /// Batches have a row-kind column.
+    pub(super) has_kinds: bool,
+    pub(super) conflict_retries: i32,
+    pub(super) max_actions: usize,
+    pub(super) max_bytes: usize,
+    pub(super) interval: Duration,
+    pub(super) backoff: Backoff,
+    pub(super) ignores_failures: bool,
+}
+
+impl Sink<RecordBatch> for SearchSink {
+    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        Ok(Box::new(Writer {
+            sink: Arc::new(self.clone()),
+            encoder: JsonEncoder::new(self.json.clone(), &self.columns),
+            bulk: Bulk::default(),
+            turn: context.subtask,
+            clock: Arc::clone(&context.clock),
+            due: None,
+        }))
+    }
+}
+
+struct Writer {
+    sink: Arc<SearchSink>,
+    encoder: JsonEncoder,
+    bulk: Bulk,
+    /// Of the servers.
+    turn: usize,
+    clock: Arc<dyn Clock>,
+    /// When what waits is to be sent.
+    due: Option<Timestamp>,
+}
+
+/// What is left of a request.
+enum Left {
+    /// With why, and how long the server wants to be left alone.
+    Again(Vec<Action>, String, Duration),
+    /// It was refused as a whole, for its size or for one of its changes.
+    Halves,
+    Nothing,
+}
+
+impl Writer {
+    fn flush(&mut self) -> OperatorResult<()> {
+        self.due = None;
+        let actions = if self.sink.target.has_ids() { self.bulk.merged() } else { self.bulk.actions.clone() };
+        self.send(actions)?;
+        self.bulk.clear();
+        Ok(())
+    }
+
+    fn send(&mut self, mut actions: Vec<Action>) -> OperatorResult<()> {
+        let sink = self.sink.clone();
+        let Backoff { retries, delay, doubles } = sink.backoff;
+        // Each server is asked before a pause is made.
+        let (mut attempts, mut asked) = (0, 0);
+        while !actions.is_empty() {
+            let server = &sink.servers[self.turn % sink.servers.len()];
+            self.turn = self.turn.wrapping_add(1);
+            let (left, why, wanted) = match self.ask(server, &actions)? {
+                Left::Nothing => break,
+                Left::Halves => {
+                    let second = actions.split_off(actions.len() / 2);
+                    return self.send(actions).and_then(|()| self.send(second));
+                }
+                Left::Again(left, why, wanted) => (left, why, wanted),
+            };
+            if left.len() < actions.len() {
+                attempts = 0;
+            }
+            (actions, asked) = (left, asked + 1);
+            if asked % sink.servers.len() != 0 {
+                continue;
+            }
+            if attempts >= retries {
+                return Err(OperatorError::recoverable(format!("cannot write to {server}: {why}")));
+            }
+            if attempts > 0 {
+                tracing::warn!("cannot write to {server}: {why}; trying again");
+            }
+            let pause = delay.saturating_mul(if doubles { 2u32.saturating_pow(attempts) } else { 1 });
+            std::thread::sleep(pause.max(wanted).min(MAX_PAUSE));
+            attempts += 1;
+        }
+        Ok(())
+    }
+
+    fn ask(&self, server: &Server, actions: &[Action]) -> OperatorResult<Left> {
+        let fatal = |why: String| OperatorError::fatal(format!("cannot write to {server}: {why}"));
+        let body = String::from_utf8(self.bulk.body(actions, self.sink.conflict_retries))
+            .map_err(|e| fatal(e.to_string()))?;
+        let answer = match server.ask(Method::POST, PATH, "application/x-ndjson", body) {
+            Ok(answer) => answer,
+            Err(error) if error.may_pass() => {
+                return Ok(Left::Again(actions.to_vec(), error.reason.to_string(), Duration::ZERO));
+            }
+            Err(error) if server.url().starts_with("https") => {
+                return Err(fatal(format!(
+                    "{}. 'ssl.certificate-authorities' says whom to trust",
+                    error.reason
+                )));
+            }
+            Err(error) => return Err(fatal(error.reason.to_string())),
+        };
+        let outcomes = match (answer.meaning(), answer.status) {
+            (Meaning::Done, _) => outcomes(&answer.body, actions)
+                .ok_or_else(|| fatal(format!("this is no answer of _bulk: {}", answer.said())))?,
+            (Meaning::Again(pause), _) => return Ok(Left::Again(actions.to_vec(), answer.said(), pause)),
+            (Meaning::Refused, _) => {
+                return Err(fatal(format!("{}. Look at 'username' and 'password'", answer.said())));
+            }
+            (Meaning::Wrong, status)
+                if status == StatusCode::PAYLOAD_TOO_LARGE || is_of_an_id(&answer.text()) =>
+            {
+                match actions {
+                    [_] => vec![Outcome::Wrong(answer.said())],
+                    _ => return Ok(Left::Halves),
+                }
+            }
+            (Meaning::Wrong, _) => return Err(fatal(answer.said())),
+        };
+        let (mut left, mut first) = (Vec::new(), None);
+        for (outcome, action) in outcomes.into_iter().zip(actions) {
+            let which = || shorten(&self.bulk.bytes[action.target.clone()]);
+            match outcome {
+                Outcome::Done => {}
+                Outcome::Again(why) => {
+                    left.push(action.clone());
+                    first.get_or_insert(why);
+                }
+                Outcome::Wrong(why) if self.sink.ignores_failures => {
+                    // Told by its kind alone, so that many are counted as one notice.
+                    let kind = why.split(':').next().unwrap_or_default();
+                    notice::lost(
+                        1,
+                        format_args!(
+                            "{server} does not take documents ({kind}), and 'failure-handler' is 'ignore'"
+                        ),
+                    );
+                    tracing::debug!("{server} does not take the document {{{}}}: {why}", which());
+                }
+                Outcome::Wrong(why) | Outcome::Refused(why) => {
+                    return Err(fatal(format!("the document {{{}}} is not taken: {why}", which())));
+                }
+            }
+        }
+        Ok(first.map_or(Left::Nothing, |why| Left::Again(left, why, Duration::ZERO)))
+    }
+}
+
+impl SinkWriter<RecordBatch> for Writer {
+    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        let sink = self.sink.clone();
+        let kinds = sink.has_kinds.then(|| batch.column(sink.columns.len()).as_primitive::<Int8Type>());
+        let (mut documents, mut ends) = (Vec::new(), Vec::with_capacity(batch.num_rows()));
+        self.encoder.encode_rows(&batch, &mut documents, &mut ends)?;
+        let mut targets = sink.target.of(&batch, self.clock.now_ms())?;
+        let mut begin = 0;
+        for (row, end) in ends.into_iter().enumerate() {
+            let (verb, document) = match kinds.map(|kinds| kinds.value(row)) {
+                Some(UPDATE_BEFORE) => (Verb::Retract, 0..0),
+                Some(DELETE) => (Verb::Delete, 0..0),
+                _ => (if sink.target.has_ids() { Verb::Update } else { Verb::Index }, begin..end),
+            };
+            begin = end + 1;
+            let Bulk { bytes, actions } = &mut self.bulk;
+            let first = bytes.len();
+            targets.write(row, bytes)?;
+            let second = bytes.len();
+            bytes.extend_from_slice(&documents[document]);
+            actions.push(Action { verb, target: first..second, document: second..bytes.len() });
+            // The new row of an update mostly comes next, and then nobody sees the document go.
+            let slack = if verb == Verb::Retract { 2 } else { 1 };
+            if actions.len() >= sink.max_actions * slack || bytes.len() >= sink.max_bytes * slack {
+                self.flush()?;
+            }
+        }
+        if !sink.interval.is_zero() && !self.bulk.actions.is_empty() {
+            self.due.get_or_insert(self.clock.now_ms() + sink.interval.as_millis() as i64);
+        }
+        Ok(())
+    }
+
+    fn prepare_commit(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        self.flush()?;
+        Ok(Vec::new())
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.due
+    }
+
+    fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
+        if self.due.is_some_and(|due| due <= now_ms) { self.flush() } else { Ok(()) }
+    }
+}

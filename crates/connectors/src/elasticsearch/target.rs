@@ -1,0 +1,262 @@
+//! Which document a row is: its index and its id, with the texts that Flink makes of values.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use crate::date_format::{Moment, Pattern, Style};
+use crate::error::ConnectorError;
+use crate::formats::cells::{Cells, Column};
+use crate::formats::json::write_string;
+use crate::jdbc::is_supported;
+use crate::options::Options;
+use crate::schema::TypeKind;
+use crate::table::{SinkRequest, TableDescriptor};
+use crate::text::number::{write_decimal_plain, write_f32, write_f64, write_i64};
+use crate::text::time::{from_epoch, write_date, write_java_time};
+use crate::zone::Zone;
+
+#[derive(Clone)]
+pub(super) struct Target {
+    /// What stands before and behind the part of an index's name that varies.
+    around: (String, String),
+    part: Part,
+    zone: Zone,
+    document_type: Option<String>,
+    keys: Vec<usize>,
+    delimiter: String,
+}
+
+#[derive(Clone)]
+enum Part {
+    None,
+    /// At most so many characters of a column's value.
+    Value(usize, usize),
+    Time(usize, Pattern),
+    Now(Pattern),
+}
+
+/// Of a type whose values can be a part of a name.
+fn has_text(kind: &TypeKind) -> bool {
+    is_supported(kind) && !matches!(kind, TypeKind::Binary(_) | TypeKind::Varbinary(_))
+}
+
+impl Target {
+    pub(super) fn new(
+        table: &TableDescriptor,
+        request: &SinkRequest,
+        options: &Options<'_>,
+    ) -> Result<Self, ConnectorError> {
+        let wrong = |why: String| ConnectorError::invalid(format!("table `{}`: {why}", table.name));
+        if let Some(column) = table
+            .primary_key
+            .iter()
+            .map(|at| &table.columns[*at])
+            .find(|column| !has_text(&column.data_type.kind))
+        {
+            return Err(wrong(format!(
+                "column `{}` of type {} cannot be a part of a document's id",
+                column.name, column.data_type
+            )));
+        }
+        let index = options.required("index")?;
+        let (before, inner, behind) = match index.split_once('{') {
+            None if !index.is_empty() => (index, None, ""),
+            found => {
+                let parts = found.and_then(|(before, rest)| Some((before, rest.split_once('}')?)));
+                let parts = parts.filter(|(_, (_, behind))| !behind.contains('{'));
+                let expected = "a name, with at most one {column} or {column|pattern} in it";
+                let (before, (inner, behind)) =
+                    parts.ok_or_else(|| options.invalid("index", index, expected))?;
+                (before, Some(inner), behind)
+            }
+        };
+        let length = options
+            .number::<i64>("index.suffix.field.length")?
+            .and_then(|length| usize::try_from(length).ok());
+        let part = match (inner, options.get("index.suffix.field.name")) {
+            (None, None) => Ok(Part::None),
+            (None, Some(name)) => column(table, name)
+                .map(|at| Part::Value(at, length.filter(|most| *most > 0).unwrap_or(usize::MAX))),
+            (Some(inner), None) => Part::new(table, inner),
+            (Some(_), Some(_)) => Err("it has a column already, beside 'index.suffix.field.name'".to_owned()),
+        };
+        let part = part.map_err(|why| wrong(format!("index '{index}': {why}")))?;
+        if request.changelog && matches!(part, Part::Now(_)) {
+            return Err(wrong(format!(
+                "index '{index}' is by the clock, and takes only new rows: a change would not find its document"
+            )));
+        }
+        let document_type = match options.is_of("elasticsearch-6") {
+            true => Some(options.required("document-type")?.to_owned()),
+            false => {
+                options.warn_ignored("document-type");
+                None
+            }
+        };
+        Ok(Self {
+            around: (before.to_owned(), behind.to_owned()),
+            part,
+            zone: table.time_zone,
+            document_type,
+            keys: table.primary_key.clone(),
+            delimiter: options.get("document-id.key-delimiter").unwrap_or("_").to_owned(),
+        })
+    }
+
+    pub(super) fn has_ids(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
+    /// Those of a batch's rows, at this time.
+    pub(super) fn of<'a>(&'a self, batch: &'a RecordBatch, now_ms: Timestamp) -> OperatorResult<Targets<'a>> {
+        let column = |at: &usize| Column::new(batch.column(*at).as_ref());
+        let part =
+            if let Part::Value(at, _) | Part::Time(at, _) = &self.part { Some(column(at)?) } else { None };
+        let keys = self.keys.iter().map(column).collect::<OperatorResult<_>>()?;
+        Ok(Targets { target: self, part, keys, now_ms, text: Vec::new(), time: String::new() })
+    }
+}
+
+fn column(table: &TableDescriptor, name: &str) -> Result<usize, String> {
+    match table.columns.iter().position(|column| column.name == name) {
+        Some(at) if has_text(&table.columns[at].data_type.kind) => Ok(at),
+        Some(at) => {
+            Err(format!("column `{name}` of type {} cannot be a part of a name", table.columns[at].data_type))
+        }
+        None => Err(format!("there is no column `{name}`")),
+    }
+}
+
+impl Part {
+    /// From what is between the braces.
+    fn new(table: &TableDescriptor, inner: &str) -> Result<Self, String> {
+        let Some((name, pattern)) = inner.split_once('|') else {
+            return Ok(Self::Value(column(table, inner)?, usize::MAX));
+        };
+        let is_now =
+            ["now()", "current_timestamp"].contains(&name.replace(' ', "").to_ascii_lowercase().as_str());
+        let at = (!is_now).then(|| column(table, name)).transpose()?;
+        let (usual, has_zone) = match at.map(|at| &table.columns[at].data_type.kind) {
+            Some(TypeKind::Date) => ("yyyy_MM_dd", false),
+            Some(TypeKind::Time(_)) => ("HH_mm_ss", false),
+            Some(TypeKind::Timestamp(_)) => ("yyyy_MM_dd_HH_mm_ss", false),
+            Some(TypeKind::TimestampLtz(_)) | None => ("yyyy_MM_dd_HH_mm_ssX", true),
+            Some(other) => return Err(format!("a pattern is for dates and times, and `{name}` is {other}")),
+        };
+        let pattern = Pattern::new(if pattern.is_empty() { usual } else { pattern }, Style::Formatter)?;
+        match (pattern.needs_zone().filter(|_| !has_zone), at) {
+            (Some(letter), _) => {
+                Err(format!("the pattern letter {letter} needs a time zone, which `{name}` does not have"))
+            }
+            (None, Some(at)) => Ok(Self::Time(at, pattern)),
+            (None, None) => Ok(Self::Now(pattern)),
+        }
+    }
+}
+
+pub(super) struct Targets<'a> {
+    target: &'a Target,
+    part: Option<Column<'a>>,
+    keys: Vec<Column<'a>>,
+    now_ms: Timestamp,
+    text: Vec<u8>,
+    time: String,
+}
+
+impl Targets<'_> {
+    /// Appends `"_index":"…","_id":"…"`.
+    pub(super) fn write(&mut self, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
+        let Target { around: (before, behind), document_type, delimiter, .. } = self.target;
+        self.text.clear();
+        self.text.extend_from_slice(before.as_bytes());
+        self.write_part(row);
+        self.text.extend_from_slice(behind.as_bytes());
+        out.extend_from_slice(b"\"_index\":");
+        write_string(&self.text, out);
+        if let Some(name) = document_type {
+            out.extend_from_slice(b",\"_type\":");
+            write_string(name.as_bytes(), out);
+        }
+        if self.keys.is_empty() {
+            return Ok(());
+        }
+        self.text.clear();
+        for (at, key) in self.keys.iter().enumerate() {
+            if key.is_null(row) {
+                return Err(OperatorError::fatal(
+                    "a column of the PRIMARY KEY is NULL, so that the document has no id",
+                ));
+            }
+            self.text.extend_from_slice(if at > 0 { delimiter.as_bytes() } else { b"" });
+            write_value(&key.cells, row, &mut self.text);
+        }
+        out.extend_from_slice(b",\"_id\":");
+        write_string(&self.text, out);
+        Ok(())
+    }
+
+    fn write_part(&mut self, row: usize) {
+        let zone = self.target.zone;
+        let of_instant = |ms: i64| Moment {
+            offset_seconds: zone.offset_ms(ms) / 1000,
+            ..Moment::of_millis(ms.saturating_add(zone.offset_ms(ms)))
+        };
+        let (pattern, moment) = match (&self.target.part, &self.part) {
+            (_, Some(column)) if column.is_null(row) => return self.text.extend_from_slice(b"null"),
+            (Part::Value(_, most), Some(column)) => {
+                let begin = self.text.len();
+                match &column.cells {
+                    // Without a pattern Flink shows them as it holds them.
+                    Cells::Date(c) => write_i64(c.value(row).into(), &mut self.text),
+                    Cells::Time(c) => write_i64(c.value(row).into(), &mut self.text),
+                    cells => write_value(cells, row, &mut self.text),
+                }
+                let mut characters = (begin..self.text.len()).filter(|at| self.text[*at] & 0xc0 != 0x80);
+                let end = characters.nth(*most).unwrap_or(self.text.len());
+                return self.text.truncate(end);
+            }
+            (Part::Time(_, pattern), Some(column)) => match &column.cells {
+                Cells::Date(c) => {
+                    (pattern, Moment { days: c.value(row).into(), nanos: 0, offset_seconds: 0 })
+                }
+                Cells::Time(c) => (pattern, Moment::of_millis(c.value(row).into())),
+                Cells::Timestamp(values, per_second, is_instant) => {
+                    let ms = values[row].div_euclid(per_second / 1000);
+                    (pattern, if *is_instant { of_instant(ms) } else { Moment::of_millis(ms) })
+                }
+                _ => return,
+            },
+            (Part::Now(pattern), _) => (pattern, of_instant(self.now_ms)),
+            _ => return,
+        };
+        self.time.clear();
+        pattern.write(moment, &mut self.time);
+        self.text.extend_from_slice(self.time.as_bytes());
+    }
+}
+
+/// As Java's `toString`, so that a job finds the documents that Flink has written.
+fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
+    match cells {
+        Cells::Text(c) => out.extend_from_slice(c.value(row).as_bytes()),
+        Cells::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
+        Cells::TinyInt(c) => write_i64(c.value(row).into(), out),
+        Cells::SmallInt(c) => write_i64(c.value(row).into(), out),
+        Cells::Int(c) => write_i64(c.value(row).into(), out),
+        Cells::BigInt(c) => write_i64(c.value(row), out),
+        Cells::Float(c) => write_f32(c.value(row), out),
+        Cells::Double(c) => write_f64(c.value(row), out),
+        Cells::Decimal(c, scale) => write_decimal_plain(c.value(row), *scale, out),
+        Cells::Date(c) => write_date(c.value(row).into(), out),
+        Cells::Time(c) => write_java_time(i64::from(c.value(row)) * 1_000_000, false, out),
+        Cells::Timestamp(values, per_second, _) => {
+            let (days, nanos) = from_epoch(values[row], *per_second);
+            write_date(days, out);
+            out.push(b'T');
+            write_java_time(nanos, false, out);
+        }
+        // Refused when the table was planned.
+        Cells::Binary(_) | Cells::List(..) | Cells::Map(..) | Cells::Row(..) | Cells::Null => {}
+    }
+}
