@@ -18,7 +18,7 @@ use crate::options::Options;
 use crate::schema::DataType;
 use crate::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::{
-    blackhole, datagen, elasticsearch, filesystem, jdbc, kafka, mysql_cdc, postgres_cdc, print,
+    blackhole, datagen, elasticsearch, faker, filesystem, jdbc, kafka, mysql_cdc, postgres_cdc, print,
     zookeeper,
 };
 
@@ -134,12 +134,13 @@ pub fn takes_changes_by_format(table: &TableDescriptor) -> ChangelogSupport {
 }
 
 /// Those that every program has, by name.
-pub(crate) const BUILT_IN: [&Connector; 15] = [
+pub(crate) const BUILT_IN: [&Connector; 16] = [
     &blackhole::CONNECTOR,
     &datagen::CONNECTOR,
     &elasticsearch::named("elasticsearch-6"),
     &elasticsearch::named("elasticsearch-7"),
     &elasticsearch::named("elasticsearch-8"),
+    &faker::CONNECTOR,
     &filesystem::CONNECTOR,
     &jdbc::CONNECTOR,
     &kafka::CONNECTOR,

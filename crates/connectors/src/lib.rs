@@ -18,6 +18,7 @@ pub mod decode;
 mod elasticsearch;
 pub mod encode;
 mod error;
+mod faker;
 mod filesystem;
 pub mod filter;
 mod formats;

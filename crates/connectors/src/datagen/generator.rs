@@ -248,7 +248,7 @@ fn items(name: &str, options: &Options<'_>) -> Result<usize, ConnectorError> {
 }
 
 /// A well-mixed number of each number (splitmix64).
-pub(super) fn mix(mut n: u64) -> u64 {
+pub(crate) fn mix(mut n: u64) -> u64 {
     n = n.wrapping_add(0x9E37_79B9_7F4A_7C15);
     n = (n ^ (n >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     n = (n ^ (n >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);

@@ -19,7 +19,8 @@ use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnum
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use self::generator::{Generator, mix};
+use self::generator::Generator;
+pub(crate) use self::generator::mix;
 use self::share::Share;
 use crate::connector::Connector;
 use crate::declared::{Declared, choice, flag, ignored, text};
@@ -70,12 +71,32 @@ const OPTIONS: &[Declared] = &[
 ];
 
 /// Of the values of a column: each alone, and those of a batch unless it has one row.
-const MAX_BYTES: usize = 1 << 26;
+pub(crate) const MAX_BYTES: usize = 1 << 26;
+
+/// How the values of a column are made.
+pub(crate) trait Values: Clone + Send + Sync + 'static {
+    /// How many bytes a value takes at most, roughly.
+    fn bytes(&self) -> usize;
+
+    /// Appends the value of a row: a function of a random number, the row's number and its time.
+    fn append(&mut self, column: &mut Column, random: u64, row: u64, at: Timestamp) -> OperatorResult<()>;
+}
+
+impl Values for Generator {
+    fn bytes(&self) -> usize {
+        Generator::bytes(self)
+    }
+
+    fn append(&mut self, column: &mut Column, random: u64, row: u64, at: Timestamp) -> OperatorResult<()> {
+        self.push(column, random, row, at);
+        Ok(())
+    }
+}
 
 /// A table of made-up rows.
-pub(crate) struct DataGenSource {
+pub(crate) struct DataGenSource<G> {
     columns: Vec<Field>,
-    generators: Vec<Generator>,
+    generators: Vec<G>,
     projection: Vec<usize>,
     rows_per_second: f64,
     /// Each row is due at its own time, whatever has become of those before it.
@@ -85,18 +106,13 @@ pub(crate) struct DataGenSource {
     seed: Option<u64>,
 }
 
-impl DataGenSource {
-    pub(crate) fn from_options(
+impl DataGenSource<Generator> {
+    fn from_options(
         columns: &[Field],
         projection: &[usize],
         options: &Options<'_>,
     ) -> Result<Self, ConnectorError> {
-        let rows_per_second = options.number::<u64>("rows-per-second")?.unwrap_or(10_000);
-        if rows_per_second == 0 {
-            return Err(options.invalid("rows-per-second", "0", "greater than 0"));
-        }
         let mut rows = options.number::<u64>("number-of-rows")?;
-        let seed = options.number::<u64>("seed")?;
         let open_loop = options.bool("open-loop", false)?;
         let mut generators = Vec::with_capacity(columns.len());
         for column in columns {
@@ -115,14 +131,31 @@ impl DataGenSource {
                 (rows, length) => rows.or(length),
             };
         }
+        Ok(Self { open_loop, ..Self::new(columns, generators, projection, rows, options)? })
+    }
+}
+
+impl<G> DataGenSource<G> {
+    /// With a generator for each column, and so many rows. Takes the options `rows-per-second` and `seed`.
+    pub(crate) fn new(
+        columns: &[Field],
+        generators: Vec<G>,
+        projection: &[usize],
+        rows: Option<u64>,
+        options: &Options<'_>,
+    ) -> Result<Self, ConnectorError> {
+        let rows_per_second = options.number::<u64>("rows-per-second")?.unwrap_or(10_000);
+        if rows_per_second == 0 {
+            return Err(options.invalid("rows-per-second", "0", "greater than 0"));
+        }
         Ok(Self {
             columns: columns.to_vec(),
             generators,
             projection: projection.to_vec(),
             rows_per_second: rows_per_second as f64,
-            open_loop,
+            open_loop: false,
             rows,
-            seed,
+            seed: options.number::<u64>("seed")?,
         })
     }
 }
@@ -131,7 +164,7 @@ fn encode(share: &Share) -> OperatorResult<Vec<u8>> {
     serde_json::to_vec(share).map_err(|e| OperatorError::fatal(format!("cannot store a position: {e}")))
 }
 
-impl Source<RecordBatch> for DataGenSource {
+impl<G: Values> Source<RecordBatch> for DataGenSource<G> {
     fn enumerator(
         &self,
         parallelism: usize,
@@ -176,9 +209,9 @@ impl Source<RecordBatch> for DataGenSource {
     }
 }
 
-struct DataGenReader {
+struct DataGenReader<G> {
     /// Each with the number of its column in the table.
-    generators: Vec<(usize, Generator)>,
+    generators: Vec<(usize, G)>,
     columns: Vec<Column>,
     schema: SchemaRef,
     /// Of all readers together.
@@ -192,7 +225,7 @@ struct DataGenReader {
     shares: VecDeque<(String, Share)>,
 }
 
-impl SourceReader<RecordBatch> for DataGenReader {
+impl<G: Values> SourceReader<RecordBatch> for DataGenReader<G> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         let mut share: Share = serde_json::from_slice(&split.payload).map_err(|e| {
             OperatorError::fatal(format!("split {} is not one of a datagen source: {e}", split.id))
@@ -224,12 +257,12 @@ impl SourceReader<RecordBatch> for DataGenReader {
         };
         let left = share.rows.map_or(u64::MAX, |all| (all - share.next).div_ceil(share.step));
         let rows = usize::try_from(left).map_or(rows, |left| rows.min(left));
-        for ((index, generator), column) in self.generators.iter().zip(&mut self.columns) {
+        for ((index, generator), column) in self.generators.iter_mut().zip(&mut self.columns) {
             let seed = mix(share.seed ^ mix(*index as u64));
             for i in 0..rows as u64 {
                 let row = share.next + i * share.step;
                 let at = share.due_ms(row, self.rows_per_second).unwrap_or(now_ms);
-                generator.push(column, mix(seed ^ row), row, at);
+                generator.append(column, mix(seed ^ row), row, at)?;
             }
         }
         share.next += rows as u64 * share.step;

@@ -326,10 +326,16 @@ impl Column {
 
     /// Whether the last value equals one of those from `first` on. Only of types that keys of maps have; others never do.
     pub(crate) fn repeats_since(&self, first: usize) -> bool {
-        fn among<T: PartialEq>(values: &[T]) -> bool {
-            values.split_last().is_some_and(|(last, others)| others.contains(last))
+        self.repeated_since(first).is_some()
+    }
+
+    /// Which of them it equals.
+    pub(crate) fn repeated_since(&self, first: usize) -> Option<usize> {
+        fn among<T: PartialEq>(values: &[T]) -> Option<usize> {
+            let (last, others) = values.split_last()?;
+            others.iter().position(|other| other == last)
         }
-        match self {
+        let behind = match self {
             Self::Boolean(c) => among(&c.values[first..]),
             Self::TinyInt(c) => among(&c.values[first..]),
             Self::SmallInt(c) => among(&c.values[first..]),
@@ -338,10 +344,11 @@ impl Column {
             Self::Decimal { values: c, .. } => among(&c.values[first..]),
             Self::Text(c) | Self::Binary(c) => {
                 let last = c.rows() - 1;
-                (first..last).any(|row| c.value(row) == c.value(last))
+                (first..last).position(|row| c.value(row) == c.value(last))
             }
-            _ => false,
-        }
+            _ => None,
+        };
+        behind.map(|behind| first + behind)
     }
 
     /// Undoes all but the first `rows` values.

@@ -5,6 +5,7 @@ mod catalog;
 mod cli;
 mod clients;
 mod documents;
+mod faker;
 mod files;
 mod find;
 mod gc;

@@ -1,0 +1,274 @@
+//! `faker`: made-up rows that look real, by the options and expressions of flink-faker.
+//!
+//! The source is that of `datagen`, with other values.
+//!
+//! - `expression`: from `#{Name.firstName}` to a `text`, which writes a value of a random number; `words.txt`: what the names stand for
+
+mod expression;
+mod text;
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+
+use arrow::array::{RecordBatch, RecordBatchOptions};
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use self::text::{Random, Text};
+use crate::connector::{Connector, Lookup};
+use crate::datagen::{DataGenSource, MAX_BYTES, Values};
+use crate::declared::{Declared, ignored, only, text};
+use crate::error::ConnectorError;
+use crate::formats::column::Column;
+use crate::formats::shorten;
+use crate::jdbc::is_supported;
+use crate::lookup::{AskedTable, Cache, LookupSource, LookupTable};
+use crate::options::Options;
+use crate::schema::{DataType, Field, TypeKind, to_arrow_schema};
+use crate::table::{ScanRequest, ScanTable, TableDescriptor};
+use crate::text::number::parse_i64;
+use crate::text::time::{self, TimestampFormat};
+
+pub(crate) const CONNECTOR: Connector = Connector {
+    options: &[OPTIONS],
+    source: Some(table_source),
+    lookup: Lookup::Follows(table_lookup),
+    ..Connector::new("faker")
+};
+
+const OPTIONS: &[Declared] = &[
+    text(
+        "fields.#.expression",
+        "required",
+        "`#` is the column's name; behind it `.field` of a row, and `.key` and `.value` of a map",
+    ),
+    text("fields.#.null-rate", "0", "share of NULLs, from 0 to 1"),
+    text("fields.#.length", "1", "how many elements an array, a map or a multiset has"),
+    text("rows-per-second", "10000", "for all subtasks together"),
+    text("number-of-rows", "no end", ""),
+    text("seed", "random", "the same seed gives the same rows, but for times; an addition to flink-faker"),
+    only("changelog.mode", "append"),
+    ignored("fields.*"),
+];
+
+/// Of an array, a map or a multiset.
+const MAX_ITEMS: usize = 1 << 10;
+
+/// How the values of a column are made.
+#[derive(Clone)]
+struct Faker {
+    field: Field,
+    null_rate: f64,
+    length: usize,
+    /// One, or those of key and value, or of each field.
+    texts: Vec<Arc<Text>>,
+    room: Vec<u8>,
+}
+
+fn table_source(
+    table: &TableDescriptor,
+    request: &ScanRequest,
+    options: &Options<'_>,
+) -> Result<ScanTable, ConnectorError> {
+    let rows = options.number::<i64>("number-of-rows")?.and_then(|rows| u64::try_from(rows).ok());
+    let source =
+        DataGenSource::new(&table.columns, fakers(table, options)?, &request.projection, rows, options)?;
+    options.finish()?;
+    Ok(ScanTable { source: Arc::new(source), description: "faker".into() })
+}
+
+fn table_lookup(
+    table: &TableDescriptor,
+    request: &ScanRequest,
+    options: &Options<'_>,
+) -> Result<Arc<dyn LookupSource>, ConnectorError> {
+    let all = fakers(table, options)?;
+    let seed = options.number("seed")?;
+    options.finish()?;
+    Ok(Arc::new(MadeUp { fakers: request.projection.iter().map(|at| all[*at].clone()).collect(), seed }))
+}
+
+fn fakers(table: &TableDescriptor, options: &Options<'_>) -> Result<Vec<Faker>, ConnectorError> {
+    let fakers = table.columns.iter().map(|column| Faker::new(&table.name, column, options)).collect();
+    // As in flink-faker, those of computed columns and of none are no mistake.
+    options.within("fields.").rest();
+    fakers
+}
+
+impl Faker {
+    fn new(table: &str, field: &Field, options: &Options<'_>) -> Result<Self, ConnectorError> {
+        let wrong =
+            |why: String| ConnectorError::invalid(format!("table `{table}`, column `{}`: {why}", field.name));
+        let options = options.within(&format!("fields.{}.", field.name));
+        let (parts, is_repeated): (Vec<(String, &DataType)>, bool) = match &field.data_type.kind {
+            TypeKind::Array(item) | TypeKind::Multiset(item) => (vec![(String::new(), item)], true),
+            TypeKind::Map(key, value) => (vec![("key.".into(), key), ("value.".into(), value)], true),
+            TypeKind::Row(fields) => {
+                (fields.iter().map(|field| (format!("{}.", field.name), &field.data_type)).collect(), false)
+            }
+            _ => (vec![(String::new(), &field.data_type)], false),
+        };
+        let mut texts = Vec::new();
+        for (name, data_type) in parts {
+            if !is_supported(&data_type.kind) {
+                return Err(wrong(format!("connector 'faker' makes no values of type {}", field.data_type)));
+            }
+            texts.push(Arc::new(
+                expression::parse(options.required(&format!("{name}expression"))?).map_err(wrong)?,
+            ));
+        }
+        let null_rate = options.number::<f64>("null-rate")?.unwrap_or(0.0);
+        if !(0.0..=1.0).contains(&null_rate) {
+            return Err(options.invalid("null-rate", &null_rate.to_string(), "from 0 to 1"));
+        }
+        let length = options.number::<usize>("length")?.unwrap_or(1);
+        if !(1..=if is_repeated { MAX_ITEMS } else { 1 }).contains(&length) {
+            return Err(options.invalid(
+                "length",
+                &length.to_string(),
+                &format!("from 1 to {MAX_ITEMS}, of an array, a map or a multiset"),
+            ));
+        }
+        let faker = Self { field: field.clone(), null_rate, length, texts, room: Vec::new() };
+        if faker.bytes() > MAX_BYTES {
+            return Err(wrong(format!("a value can take more than {MAX_BYTES} bytes")));
+        }
+        // What can never be a value is said before the job runs.
+        let (mut tried, mut column) =
+            (Self { null_rate: 0.0, ..faker.clone() }, Column::new(&field.data_type));
+        tried.make(&mut column, &mut Random::new(0), 0).map_err(wrong)?;
+        Ok(faker)
+    }
+
+    fn make(&mut self, column: &mut Column, random: &mut Random, now_ms: Timestamp) -> Result<(), String> {
+        if random.unit() < self.null_rate {
+            column.push_null();
+            return Ok(());
+        }
+        let Self { texts, room, field, length, .. } = self;
+        let mut push = |part: usize, column: &mut Column| {
+            room.clear();
+            texts[part].write(random, now_ms, room);
+            push(column, room).ok_or_else(|| {
+                format!("its expression gives '{}', which is no value of {}", shorten(room), field.data_type)
+            })
+        };
+        match &mut *column {
+            Column::List { item, .. } => (0..*length).try_for_each(|_| push(0, item))?,
+            Column::Row { fields, .. } => {
+                fields.iter_mut().enumerate().try_for_each(|(at, field)| push(at, field))?
+            }
+            Column::Map { key, value, .. } => {
+                let first = key.len();
+                for _ in 0..*length {
+                    push(0, key)?;
+                    let known = key.repeated_since(first);
+                    key.truncate(key.len() - usize::from(known.is_some()));
+                    match (&field.data_type.kind, known, &mut **value) {
+                        (TypeKind::Multiset(_), Some(at), Column::Int(counts)) => counts.values[at] += 1,
+                        (TypeKind::Multiset(_), None, Column::Int(counts)) => counts.values.push(1),
+                        (_, None, value) => push(1, value)?,
+                        (_, Some(_), _) => {}
+                    }
+                }
+            }
+            column => push(0, column)?,
+        }
+        column.close_row();
+        Ok(())
+    }
+}
+
+/// Appends the value that a text stands for; `None`: it is none of the column's type.
+fn push(column: &mut Column, text: &[u8]) -> Option<()> {
+    let is_pushed = match column {
+        Column::Text(column) | Column::Binary(column) => {
+            column.push(text);
+            true
+        }
+        Column::Boolean(column) => {
+            column.values.push(text.eq_ignore_ascii_case(b"true"));
+            true
+        }
+        Column::Date(_) => column.push_time(text.get(..10)?, TimestampFormat::Sql),
+        Column::Time(times) => match parse_i64(text) {
+            Some(nanos) => {
+                times.values.push((nanos / 1_000_000).rem_euclid(time::DAY_MS) as i32);
+                true
+            }
+            None => column.push_time(text, TimestampFormat::Sql),
+        },
+        Column::Timestamp { values, per_second, .. } => {
+            let (days, nanos) = time::parse_timestamp(text, TimestampFormat::Sql, false)?;
+            values.values.push(time::to_epoch(days, nanos, *per_second)?);
+            true
+        }
+        _ => column.push_number(text),
+    };
+    is_pushed.then_some(())
+}
+
+impl Values for Faker {
+    fn bytes(&self) -> usize {
+        self.texts
+            .iter()
+            .fold(0usize, |sum, text| sum.saturating_add(text.most_bytes()))
+            .saturating_mul(self.length)
+    }
+
+    fn append(&mut self, column: &mut Column, random: u64, _row: u64, at: Timestamp) -> OperatorResult<()> {
+        let made = self.make(column, &mut Random::new(random), at);
+        made.map_err(|why| OperatorError::fatal(format!("column `{}`: {why}", self.field.name)))
+    }
+}
+
+/// A table that has a row for every key, and another each time.
+struct MadeUp {
+    fakers: Vec<Faker>,
+    seed: Option<u64>,
+}
+
+struct Asked {
+    fakers: Vec<Faker>,
+    keys: Vec<usize>,
+    random: Random,
+}
+
+impl LookupSource for MadeUp {
+    fn follow(&self, _: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
+        Err(OperatorError::fatal(
+            "a table of 'faker' is looked up in by its columns as they are, and not by what is computed of them",
+        ))
+    }
+
+    fn ask(&self, keys: &[usize]) -> Option<(Box<dyn AskedTable>, Cache)> {
+        let random = Random::new(self.seed.unwrap_or_else(|| RandomState::new().hash_one(0)));
+        Some((Box::new(Asked { fakers: self.fakers.clone(), keys: keys.to_vec(), random }), Cache::default()))
+    }
+}
+
+impl AskedTable for Asked {
+    fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
+        let (mut arrays, now_ms) = (Vec::new(), SystemClock.now_ms());
+        for (at, faker) in self.fakers.iter_mut().enumerate() {
+            if let Some(key) = self.keys.iter().position(|key| *key == at) {
+                arrays.push(keys.column(key).clone());
+                continue;
+            }
+            if faker.bytes().saturating_mul(keys.num_rows()) > i32::MAX as usize {
+                return Err(OperatorError::fatal(format!(
+                    "column `{}`: its values are too long to be looked up",
+                    faker.field.name
+                )));
+            }
+            let mut column = Column::new(&faker.field.data_type);
+            (0..keys.num_rows())
+                .try_for_each(|_| faker.append(&mut column, self.random.next(), 0, now_ms))?;
+            arrays.push(column.finish()?);
+        }
+        let fields: Vec<Field> = self.fakers.iter().map(|faker| faker.field.clone()).collect();
+        let options = RecordBatchOptions::new().with_row_count(Some(keys.num_rows()));
+        Ok(vec![RecordBatch::try_new_with_options(to_arrow_schema(&fields), arrays, &options)?])
+    }
+}

@@ -1,0 +1,120 @@
+//! Texts with random parts. Pure: the random numbers and the time are handed in.
+
+use streamkeeper_dataflow::time::Timestamp;
+
+use crate::datagen::mix;
+use crate::date_format::{Moment, Pattern};
+use crate::text::number::{write_decimal_plain, write_i64};
+use crate::text::time::{DAY_MS, TimestampFormat, write_timestamp};
+
+/// Numbers that follow from the first.
+pub(super) struct Random(u64);
+
+impl Random {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    pub(super) fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        mix(self.0)
+    }
+
+    /// From 0 up to, but without, 1.
+    pub(super) fn unit(&mut self) -> f64 {
+        (self.next() >> 11) as f64 / (1u64 << 53) as f64
+    }
+
+    /// Both ends included.
+    fn between(&mut self, (least, most): (i64, i64)) -> i64 {
+        let count = u128::from(most.abs_diff(least)) + 1;
+        least.wrapping_add(((u128::from(self.next()) * count) >> 64) as i64)
+    }
+
+    fn pick<'a, T>(&mut self, choices: &'a [T]) -> Option<&'a T> {
+        choices.get(self.between((0, choices.len() as i64 - 1)) as usize)
+    }
+}
+
+/// Ranges have both their ends.
+#[derive(Debug)]
+pub(super) enum Text {
+    Fixed(Vec<u8>),
+    All(Vec<Text>),
+    OneOf(Vec<Text>),
+    Repeated(Box<Text>, (i64, i64)),
+    /// One of these characters.
+    Character(Vec<char>),
+    /// Unscaled, and with so many digits behind the point.
+    Number((i64, i64), u8),
+    /// Milliseconds from now, or since the epoch; written as a TIMESTAMP unless there is a pattern.
+    Moment {
+        range: (i64, i64),
+        is_from_now: bool,
+        pattern: Option<Pattern>,
+    },
+    /// Milliseconds from now, written as nanoseconds of the day.
+    TimeOfDay((i64, i64)),
+    Lower(Box<Text>),
+    /// With a capital first letter.
+    Capital(Box<Text>),
+}
+
+impl Text {
+    pub(super) fn write(&self, random: &mut Random, now_ms: Timestamp, out: &mut Vec<u8>) {
+        let begin = out.len();
+        match self {
+            Self::Fixed(text) => out.extend_from_slice(text),
+            Self::All(parts) => parts.iter().for_each(|part| part.write(random, now_ms, out)),
+            Self::OneOf(choices) => {
+                random.pick(choices).into_iter().for_each(|text| text.write(random, now_ms, out))
+            }
+            Self::Repeated(text, times) => {
+                (0..random.between(*times)).for_each(|_| text.write(random, now_ms, out))
+            }
+            Self::Character(choices) => {
+                if let Some(c) = random.pick(choices) {
+                    out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
+                }
+            }
+            Self::Number(range, 0) => write_i64(random.between(*range), out),
+            Self::Number(range, scale) => {
+                write_decimal_plain(random.between(*range).into(), (*scale).into(), out)
+            }
+            Self::Moment { range, is_from_now, pattern } => {
+                let ms = random.between(*range) + if *is_from_now { now_ms } else { 0 };
+                let Some(pattern) = pattern else {
+                    return write_timestamp(ms, 1000, TimestampFormat::Sql, false, out);
+                };
+                let mut text = String::new();
+                pattern.write(Moment::of_millis(ms), &mut text);
+                out.extend_from_slice(text.as_bytes());
+            }
+            Self::TimeOfDay(range) => {
+                write_i64((now_ms + random.between(*range)).rem_euclid(DAY_MS) * 1_000_000, out)
+            }
+            Self::Lower(text) => {
+                text.write(random, now_ms, out);
+                out[begin..].make_ascii_lowercase();
+            }
+            Self::Capital(text) => {
+                text.write(random, now_ms, out);
+                out.get_mut(begin).into_iter().for_each(u8::make_ascii_uppercase);
+            }
+        }
+    }
+
+    /// How long it can be. What is empty counts as well, since it takes its time.
+    pub(super) fn most_bytes(&self) -> usize {
+        match self {
+            Self::Fixed(text) => text.len().max(1),
+            Self::All(parts) => parts.iter().map(Self::most_bytes).fold(1, usize::saturating_add),
+            Self::OneOf(choices) => choices.iter().map(Self::most_bytes).max().unwrap_or(1),
+            Self::Repeated(text, (_, most)) => text.most_bytes().saturating_mul(*most.max(&1) as usize),
+            Self::Character(_) => 4,
+            Self::Number(..) | Self::TimeOfDay(_) | Self::Moment { pattern: None, .. } => 32,
+            Self::Moment { .. } => 1024,
+            Self::Lower(text) | Self::Capital(text) => text.most_bytes(),
+        }
+    }
+}
