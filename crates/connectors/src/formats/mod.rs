@@ -10,6 +10,7 @@ pub(crate) mod json;
 mod late_charset;
 pub(crate) mod log;
 pub(crate) mod parquet;
+pub(crate) mod protobuf;
 pub(crate) mod raw;
 mod units;
 
@@ -258,6 +259,7 @@ pub(crate) enum Format {
     Log(log::LogOptions),
     /// By the name of the format.
     Avro(&'static str, avro::AvroOptions),
+    Protobuf(protobuf::ProtobufOptions),
 }
 
 /// A format as tables name it. To add one, put it into [`FORMATS`].
@@ -269,7 +271,7 @@ pub(crate) struct NamedFormat {
 }
 
 /// All formats, by name.
-pub(crate) const FORMATS: [NamedFormat; 14] = [
+pub(crate) const FORMATS: [NamedFormat; 15] = [
     log("apache"),
     NamedFormat { name: "arrow", options: &[], create: |name, _| Err(only_for_files(name)) },
     NamedFormat {
@@ -302,6 +304,11 @@ pub(crate) const FORMATS: [NamedFormat; 14] = [
         options: &[parquet::OPTIONS],
         // A file is read at several places, and not as records: see `FileFormat`.
         create: |name, _| Err(only_for_files(name)),
+    },
+    NamedFormat {
+        name: "protobuf",
+        options: &[protobuf::OPTIONS],
+        create: |_, options| Ok(Format::Protobuf(protobuf::ProtobufOptions::from_options(options)?)),
     },
     NamedFormat {
         name: "raw",
@@ -348,7 +355,7 @@ impl Format {
             Self::Csv(options) => (options.exact, options.cuts_times) = (true, cuts_times),
             Self::Json(options) => (options.exact, options.cuts_times) = (true, cuts_times),
             Self::Raw(options) => options.exact = true,
-            Self::Changes(_) | Self::Avro(..) | Self::Log(_) => {}
+            Self::Changes(_) | Self::Avro(..) | Self::Protobuf(_) | Self::Log(_) => {}
         }
         self
     }
@@ -362,6 +369,7 @@ impl Format {
             Self::Changes(options) => options.name(),
             Self::Log(options) => options.name,
             Self::Avro(name, _) => name,
+            Self::Protobuf(_) => "protobuf",
         }
     }
 
@@ -373,6 +381,7 @@ impl Format {
             Self::Raw(options) => raw::check(options, columns),
             Self::Log(options) => log::check(*options, columns),
             Self::Avro(..) => avro::check(columns),
+            Self::Protobuf(options) => options.check(columns),
         }
     }
 
@@ -384,6 +393,7 @@ impl Format {
             Self::Raw(options) => Box::new(raw::RawDecoder::new(options.clone(), columns, projection)),
             Self::Log(options) => Box::new(log::LogDecoder::new(*options, columns, projection)),
             Self::Avro(_, options) => Box::new(avro::AvroDecoder::new(options.clone(), columns, projection)),
+            Self::Protobuf(options) => Box::new(protobuf::ProtobufDecoder::new(options, columns, projection)),
             Self::Changes(options) => {
                 Box::new(json::ChangeDecoder::new(options.clone(), columns, projection))
             }
@@ -397,6 +407,7 @@ impl Format {
             Self::Json(options) => Box::new(json::JsonEncoder::new(options.clone(), columns)),
             Self::Raw(options) => Box::new(raw::RawEncoder::new(options.clone())),
             Self::Avro(_, options) => Box::new(avro::AvroEncoder::new(options.clone(), columns)),
+            Self::Protobuf(options) => Box::new(protobuf::ProtobufEncoder::new(options, columns)),
             Self::Changes(options) => Box::new(json::ChangeEncoder::new(options.clone(), columns)),
             // Nobody writes a log: see `check_written`.
             Self::Log(_) => Box::new(json::JsonEncoder::new(json::JsonOptions::default(), columns)),
@@ -453,6 +464,7 @@ impl Format {
             Self::Json(options) => options.ignore_parse_errors,
             Self::Changes(options) => options.ignores_parse_errors(),
             Self::Log(options) => options.ignores_parse_errors(),
+            Self::Protobuf(options) => options.ignores_parse_errors,
             Self::Raw(_) | Self::Avro(..) => false,
         };
         if !ignores {
@@ -470,7 +482,12 @@ impl Format {
             Self::Csv(options) => [options.quote, options.escape],
             // Any may be within a record.
             Self::Json(options) if options.multi_line => [Some(b'{'), None],
-            Self::Json(_) | Self::Raw(_) | Self::Changes(_) | Self::Avro(..) | Self::Log(_) => [None; 2],
+            Self::Json(_)
+            | Self::Raw(_)
+            | Self::Changes(_)
+            | Self::Avro(..)
+            | Self::Protobuf(_)
+            | Self::Log(_) => [None; 2],
         }
     }
 
@@ -480,7 +497,7 @@ impl Format {
             |column: &Field| matches!(column.data_type.kind, TypeKind::Binary(_) | TypeKind::Varbinary(_));
         match self {
             Self::Raw(_) if columns.iter().any(is_binary) => Content::Bytes,
-            Self::Avro(..) => Content::Bytes,
+            Self::Avro(..) | Self::Protobuf(_) => Content::Bytes,
             Self::Csv(options) => options.sheet.map_or(Content::Text(options.charset), Content::Sheet),
             Self::Raw(options) if options.exact => Content::Lines(options.charset),
             Self::Raw(options) => Content::Text(options.charset),
