@@ -90,6 +90,11 @@ impl Session {
     /// What makes the tables and views that were looked up since the lookups were cleared, temporary ones included, each after what
     /// it needs; and what leads to the current database.
     pub(super) fn looked_up(&self) -> Vec<String> {
+        self.looked_up_but(None)
+    }
+
+    /// The same without a table that the statement makes itself; its database is made.
+    pub(super) fn looked_up_but(&self, own: Option<&ObjectPath>) -> Vec<String> {
         let found = super::found(&self.found);
         let lookups = &found.lookups;
         let mut seen = BTreeSet::new();
@@ -107,7 +112,7 @@ impl Session {
         databases.insert(here);
         let mut current = DEFAULT_DATABASE;
         let mut body = Vec::new();
-        for (path, object) in objects {
+        for (path, object) in objects.into_iter().filter(|(path, _)| Some(*path) != own) {
             if let CatalogObject::View(view) = object {
                 databases.insert(&view.database);
                 enter(&mut current, &view.database, &mut body);

@@ -44,7 +44,11 @@ impl Session {
             source: Box::new(query.clone()),
             on_conflict: None,
         };
-        let result = self.execute_here(&Statement::Insert(Box::new(insert)));
+        let mut result = self.execute_here(&Statement::Insert(Box::new(insert)));
+        if let Ok(StatementResult::Job(job)) = &mut result {
+            // Whoever plans it elsewhere executes this statement, which makes the table.
+            job.definitions = self.looked_up_but(Some(&self.catalog.resolve(&create.name)?.0));
+        }
         if result.is_err() && !exists {
             self.catalog.drop(&table(&create.name))?;
         }
