@@ -89,7 +89,8 @@ pub const JOBS: &[Setting] = &[
     )
     .or_by(&["state.savepoints.dir"])
     .otherwise("none; `savepoints` in the data directory of `standalone`"),
-    setting("execution.state-recovery.path", Kind::Directory, "", "checkpoint or savepoint to start from"),
+    setting("execution.state-recovery.path", Kind::Directory, "", "checkpoint or savepoint to start from")
+    .or_by(&["execution.savepoint.path"]),
     setting(
         "execution.state-recovery.claim-mode",
         Kind::OneOf(&["NO_CLAIM", "CLAIM"]),
@@ -101,7 +102,8 @@ pub const JOBS: &[Setting] = &[
         Kind::Boolean,
         "false",
         "drop state that no operator takes, instead of refusing to start",
-    ),
+    )
+    .or_by(&["execution.savepoint.ignore-unclaimed-state"]),
 ];
 
 /// Whether a job that has failed starts again, and when.

@@ -250,6 +250,14 @@ pub(super) fn spec(job: PlannedJob, statements: Vec<String>, config: &Config, di
     let mut configuration: BTreeMap<String, String> = config.entries().clone();
     // Each process logs in by itself, to ZooKeeper and to S3.
     configuration.retain(|key, _| !is_of_zookeeper_client(key) && !is_setting(key) && !is_own(key));
+    // The cluster looks into specs for what jobs begin with, by the names of today.
+    for setting in config.settings().filter(|setting| setting.name.starts_with("execution.state-recovery.")) {
+        for older in setting.older {
+            if let Some(value) = configuration.remove(*older) {
+                configuration.entry(setting.name.to_owned()).or_insert(value);
+            }
+        }
+    }
     JobSpec {
         name: job.name,
         kind: JobKind::Sql,
