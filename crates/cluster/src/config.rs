@@ -77,6 +77,8 @@ pub const PROCESSES: &[Setting] = &[
         "the port on which it listens. Of several, such as `8080-8090`, it takes the first free one",
     )
     .otherwise("`rest.port`"),
+    setting("sql-gateway.session.max-num", Kind::Integer(0, 1_000_000), "1000", "sessions of the [SQL Gateway](gateway.md) that a JobManager has at once; 0: it has none"),
+    setting("sql-gateway.session.idle-timeout", Kind::Duration, "10 min", "such a session ends when its client has not been heard of for so long; 0: never"),
     setting("taskmanager.host", Kind::Text, "localhost", "the host at which others reach a TaskManager"),
     setting("taskmanager.data.port", PORT, "0", "the port at which others reach a TaskManager; 0: a free one"),
     setting("taskmanager.bind-host", Kind::Text, "127.0.0.1", "the address on which a TaskManager listens"),
@@ -207,6 +209,12 @@ impl ClusterConfig {
     /// How long TaskManagers must have been the same before running jobs are spread over new ones.
     pub fn stabilization(&self) -> Duration {
         self.0.duration(STABILIZATION)
+    }
+
+    /// How many sessions the SQL Gateway has at most, and how long one may be idle.
+    pub fn gateway_limits(&self) -> (usize, Duration) {
+        let sessions = usize::try_from(self.0.integer("sql-gateway.session.max-num")).unwrap_or_default();
+        (sessions, self.0.duration("sql-gateway.session.idle-timeout"))
     }
 
     /// Where the REST API listens: at the first of these addresses that is free.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -77,8 +78,116 @@ pub struct ScriptError {
     pub place: Option<[u64; 4]>,
 }
 
-/// A row of a query: its kind, such as `+I`, and a text for each column, or `None` for NULL.
+/// A text for each column, or `None` for NULL. That of a query begins with its kind, such as `+I`.
 pub type Row = Vec<Option<String>>;
+
+/// Configuration keys and their values.
+pub type Settings = BTreeMap<String, String>;
+
+/// Statements one after the other, for a client that stays: what they set, and its temporary tables, are kept. The cluster's tables are not: each
+/// statement sees them as they are.
+pub trait Session: Send {
+    /// Plans one statement, with settings that hold for it alone. Gives what is to be done, and what it changes of the catalog.
+    ///
+    /// # Errors
+    /// Says what is wrong with it, and where.
+    fn execute(
+        &mut self,
+        statement: &str,
+        settings: &Settings,
+        catalog: &Catalog,
+    ) -> Result<(Outcome, Vec<Change>), StatementError>;
+
+    /// What is set, without secrets.
+    fn settings(&self) -> Settings;
+
+    /// What the word may become that ends behind so many characters.
+    fn complete(&mut self, text: &str, position: usize, catalog: &Catalog) -> Vec<String>;
+}
+
+/// Why a statement of a session is refused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StatementError {
+    /// What is wrong.
+    pub message: String,
+    /// Line and column, from 1.
+    pub place: Option<(u64, u64)>,
+    /// It may be right if more of it follows.
+    pub is_unfinished: bool,
+}
+
+impl From<String> for StatementError {
+    fn from(message: String) -> Self {
+        Self { message, place: None, is_unfinished: false }
+    }
+}
+
+/// What a statement of a session comes to.
+pub enum Outcome {
+    /// There is no more to it.
+    Done,
+    /// Names of columns, and rows that are known already.
+    Table(Vec<String>, Vec<Row>),
+    /// A text of many lines.
+    Text(String),
+    /// A job that is to be submitted.
+    Job {
+        /// The job.
+        spec: JobSpec,
+        /// The statement is done when it has finished: `table.dml-sync`.
+        is_awaited: bool,
+    },
+    /// A job whose rows are to be fetched.
+    Query {
+        /// The job.
+        spec: JobSpec,
+        /// How its rows are written.
+        rows: Box<dyn Rows>,
+        /// They end after so many, although the input may go on.
+        limit: Option<u64>,
+    },
+    /// `SHOW JOBS`.
+    Jobs,
+    /// `STOP JOB`.
+    Cancel(String),
+    /// `STOP JOB … WITH SAVEPOINT`.
+    Stop {
+        /// Its id.
+        job: String,
+        /// Where the savepoint goes, if the session says so.
+        directory: Option<PathBuf>,
+        /// Event time goes to its end first.
+        drain: bool,
+    },
+}
+
+/// How values stand in a page of rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum RowFormat {
+    /// Each as its type has it in JSON.
+    Json,
+    /// Each as the text that a person is shown.
+    PlainText,
+}
+
+/// The rows of a query as Flink's SQL Gateway has them in JSON.
+pub trait Rows: Send {
+    /// Names and types.
+    fn columns(&self) -> &Value;
+
+    /// Appends an array of the rows of these batches, of at most `most`, and says how many that are.
+    ///
+    /// # Errors
+    /// When a batch is damaged, or the format has no form for a column.
+    fn write(
+        &self,
+        batches: &[Vec<u8>],
+        most: u64,
+        format: RowFormat,
+        out: &mut Vec<u8>,
+    ) -> Result<u64, String>;
+}
 
 /// Does it in the process of a JobManager.
 pub trait Console: Debug + Send + Sync {
@@ -87,6 +196,13 @@ pub trait Console: Debug + Send + Sync {
     /// # Errors
     /// Says what is wrong with it, and where.
     fn plan(&self, script: &str, catalog: &Catalog) -> Result<Script, ScriptError>;
+
+    /// A session that begins with the cluster's configuration and these settings. Those that are for a process, and not for jobs, are passed over:
+    /// clients send all of theirs.
+    ///
+    /// # Errors
+    /// When a value is not of its key's type.
+    fn session(&self, settings: &Settings) -> Result<Box<dyn Session>, String>;
 
     /// The rows of a query's job in batches that were fetched. `spec` gives what was submitted, if that is not known here any more.
     ///

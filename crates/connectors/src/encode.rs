@@ -2,19 +2,21 @@
 
 use std::sync::Arc;
 
-use arrow::array::{AsArray, RecordBatch, StringArray};
+use arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Float64Type, Schema};
 use streamkeeper_dataflow::OperatorResult;
 
 use crate::error::ConnectorError;
 use crate::formats::Encoder;
+use crate::formats::cells::Column;
 use crate::formats::csv::{self, CsvEncoder, CsvOptions};
 use crate::formats::ipc::{IpcEncoder, IpcForm};
-use crate::formats::json::{self, JsonEncoder, JsonOptions};
+use crate::formats::json::{self, JsonEncoder, JsonOptions, MapNullKey};
 use crate::formats::parquet::{ParquetEncoder, ParquetOptions, sql_type};
 use crate::print::{cell_texts, print_batch, spelled};
 use crate::schema::{DataType, Field, TypeKind};
 use crate::text::number::write_plain_f64;
+use crate::text::time::TimestampFormat;
 use crate::workbook::WorkbookEncoder;
 
 /// A form of rows.
@@ -179,6 +181,41 @@ impl RowEncoder {
             Rows::Workbook(book) => book.finish(out),
             Rows::Text(_) | Rows::Changes => Ok(()),
         }
+    }
+}
+
+/// Writes the values of rows as arrays of JSON, with times in the form of ISO 8601: what [`crate::decode`] reads.
+pub struct JsonValues<'a> {
+    columns: Vec<Column<'a>>,
+    options: JsonOptions,
+}
+
+impl<'a> JsonValues<'a> {
+    /// # Errors
+    /// When JSON has no form for the type of a column.
+    pub fn check(columns: &[Field]) -> Result<(), ConnectorError> {
+        json::check(columns)
+    }
+
+    /// # Errors
+    /// When an array is of no type of SQL.
+    pub fn new(arrays: &'a [ArrayRef]) -> OperatorResult<Self> {
+        let options = JsonOptions {
+            timestamps: TimestampFormat::Iso8601,
+            plain_decimals: true,
+            map_null_key: MapNullKey::Literal("null".into()),
+            ..JsonOptions::default()
+        };
+        let columns = arrays.iter().map(|array| Column::new(array.as_ref())).collect::<Result<_, _>>()?;
+        Ok(Self { columns, options })
+    }
+
+    /// Appends those of one row.
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    pub fn write(&self, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
+        json::write_array(&self.options, &self.columns, row, out)
     }
 }
 

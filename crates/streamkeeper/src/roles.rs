@@ -10,6 +10,7 @@ use streamkeeper_cluster::alerts::{AlertOptions, Alerts};
 use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret};
 use streamkeeper_cluster::logs::{LogFiles, LogPlace, Printed, RotatingFile};
 use streamkeeper_cluster::network::{NetworkEnvironment, NetworkSettings};
+use streamkeeper_cluster::rest::GatewayLimits;
 use streamkeeper_cluster::rest::{KeeperMetrics, RestListener, RestOptions, RestServer, RestTls};
 use streamkeeper_cluster::{
     JobManager, JobManagerHandle, JobManagerOptions, Planner, TaskManager, TaskManagerOptions,
@@ -350,6 +351,7 @@ fn start_job_manager(
     let console = planner.console();
     let job_manager = JobManager::start(options, planner).map_err(Error::failed)?;
     let alerts = Alerts::start(job_manager.handle(), watched).map_err(Error::failed)?;
+    let (sessions, idleness) = cluster.gateway_limits();
     let shown = RestOptions {
         configuration: config.entries().clone(),
         log_files: logs.files(),
@@ -359,6 +361,7 @@ fn start_job_manager(
         audit: cluster.audit_log(logs.0.as_ref().map(|place| place.file("audit.jsonl"))),
         warning,
         console,
+        gateway: GatewayLimits { sessions, idleness },
         checkpoints: Some(checkpoints),
         savepoints: config.job().savepoint_directory.or_else(|| Some(data?.join("savepoints"))),
         keeper_metrics: keeper.map(|keeper| {

@@ -1,26 +1,26 @@
-//! A request, an answer and an error, as the functions that answer see them.
+//! A request as the functions that answer see it, and what all of them share.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::rejection::{BytesRejection, RawPathParamsRejection};
 use axum::extract::{RawPathParams, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use bytes::Bytes;
-use serde_json::{Value, json};
-use streamkeeper_dataflow::config::secret::hidden;
+use serde_json::Value;
 use streamkeeper_net::pages::Pages;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::gateway::sessions::Sessions;
 use super::options::RestOptions;
 use super::pages;
 use super::peer::{self, Way};
 use super::proof::Proofs;
+pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
 use crate::access::Role;
 use crate::access::audit::Audit;
@@ -34,13 +34,6 @@ use crate::trends::Trends;
 
 /// The longest body of a request.
 pub(super) const MAX_BODY_BYTES: usize = 4 << 20;
-
-/// `Content-Type` of every answer but the page, as Flink writes it.
-pub(super) const JSON: &str = "application/json; charset=UTF-8";
-
-/// Of the web page nothing but its own files is run or shown, and nobody else's page holds it.
-const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; \
-                                 base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 
 /// Threads on which requests are worked on.
 pub(super) const MAX_WORKING: usize = 8;
@@ -66,6 +59,8 @@ pub(super) struct Api {
     process: Mutex<ProcessMeter>,
     /// The last hours, while this JobManager leads.
     pub(super) trends: Trends,
+    /// Those of the SQL Gateway that were opened here.
+    pub(super) sessions: Sessions,
 }
 
 impl Api {
@@ -87,6 +82,7 @@ impl Api {
         let proofs = Arc::new(Proofs::new(handle.cluster().clone()));
         let (process, trends) = (Mutex::default(), Trends::default());
         Ok(Arc::new(Self {
+            sessions: Sessions::new(handle.id(), options.gateway),
             handle,
             options,
             address,
@@ -120,6 +116,7 @@ impl Api {
 
 /// A request.
 pub(super) struct Call {
+    pub(super) path: String,
     params: Vec<(String, String)>,
     query: Vec<(String, String)>,
     pub(super) body: Bytes,
@@ -142,6 +139,25 @@ impl Call {
     /// Who changes something: who has logged in, whatever he calls himself.
     pub(super) fn author(&self, claimed: Option<String>) -> String {
         self.user.clone().or(claimed).unwrap_or_else(|| self.client.clone())
+    }
+
+    /// Another request of the same client, for a path with these variables.
+    pub(super) fn with(
+        &self,
+        path: &str,
+        params: &[(&str, &str)],
+        body: Option<&Value>,
+    ) -> Result<Self, RestError> {
+        let uri = path.parse().map_err(|_| RestError::bad_request(format!("`{path}` is no path")))?;
+        let none = Err(RawPathParamsRejection::MissingPathParams(Default::default()));
+        let body = body.map(Value::to_string).unwrap_or_default();
+        Ok(Self {
+            params: params.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+            user: self.user.clone(),
+            role: self.role,
+            authorization: self.authorization.clone(),
+            ..read(&uri, none, Ok(body.into()), self.client.clone())?
+        })
     }
 
     /// One with these parameters behind the `?`, and nothing else.
@@ -200,109 +216,11 @@ pub(super) fn request_id(property: &str, given: Option<String>) -> Result<String
     })
 }
 
-/// An answer.
-pub(super) enum Reply {
-    Json(StatusCode, Value),
-    /// A text of this type.
-    Text(&'static str, Body),
-    /// A file of the web page, and its type.
-    File(&'static str, &'static str),
-}
-
-impl From<Value> for Reply {
-    fn from(value: Value) -> Self {
-        Self::Json(StatusCode::OK, value)
-    }
-}
-
-impl IntoResponse for Reply {
-    fn into_response(self) -> Response {
-        match self {
-            Self::Json(status, value) => {
-                (status, [(header::CONTENT_TYPE, JSON)], value.to_string()).into_response()
-            }
-            Self::Text(kind, body) => ([(header::CONTENT_TYPE, kind)], body).into_response(),
-            Self::File(kind, text) => {
-                let headers = [
-                    (header::CONTENT_TYPE, kind),
-                    (header::CONTENT_SECURITY_POLICY, PAGE_POLICY),
-                    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-                    // Another build has another page.
-                    (header::CACHE_CONTROL, "no-cache"),
-                ];
-                (headers, text).into_response()
-            }
-        }
-    }
-}
-
-/// Why there is no answer.
-#[derive(Debug)]
-pub(super) struct RestError {
-    pub(super) status: StatusCode,
-    pub(super) message: String,
-}
-
-impl RestError {
-    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: hidden(&message.into()).into_owned() }
-    }
-
-    pub(super) fn not_found(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::NOT_FOUND, message)
-    }
-
-    pub(super) fn bad_request(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, message)
-    }
-}
-
-impl From<Error> for RestError {
-    fn from(error: Error) -> Self {
-        use streamkeeper_coordination::Error as Coordination;
-        let status = match &error {
-            Error::InvalidJob { .. }
-            | Error::InvalidObject { .. }
-            | Error::Coordination(Coordination::InvalidName { .. })
-            | Error::Coordination(Coordination::InvalidDocument { .. }) => StatusCode::BAD_REQUEST,
-            Error::Coordination(Coordination::NoJob { .. } | Coordination::NotFound(_)) => {
-                StatusCode::NOT_FOUND
-            }
-            Error::Coordination(
-                Coordination::JobExists { .. }
-                | Coordination::JobEnded { .. }
-                | Coordination::ObjectExists { .. }
-                | Coordination::TooMany { .. }
-                | Coordination::Changed { .. }
-                | Coordination::Conflict { .. }
-                | Coordination::Contended { .. },
-            ) => StatusCode::CONFLICT,
-            // It would be refused again: nobody is to wait for it.
-            Error::Coordination(Coordination::ZooKeeper(error))
-                if error.is_refusal() && !error.is_transient() =>
-            {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
-            Error::Coordination(_) | Error::Stopped(_) | Error::CatalogUnknown => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        Self::new(status, error.to_string())
-    }
-}
-
-impl IntoResponse for RestError {
-    fn into_response(self) -> Response {
-        Reply::Json(self.status, json!({ "errors": [self.message] })).into_response()
-    }
-}
-
 /// What answers requests to one path.
 pub(super) type Act = fn(&Api, &Call) -> Result<Reply, RestError>;
 
-/// Lets requests of a method be answered by a function, which may block.
-pub(super) fn serve(method: MethodFilter, act: Act) -> MethodRouter<Arc<Api>> {
+/// Lets requests of a method be answered by a function, which may block. `is_noted`: the journal has each that is no GET.
+pub(super) fn serve(method: MethodFilter, act: Act, is_noted: bool) -> MethodRouter<Arc<Api>> {
     type Params = Result<RawPathParams, RawPathParamsRejection>;
     type Read = Result<Bytes, BytesRejection>;
     let answer = move |State(api): State<Arc<Api>>,
@@ -332,7 +250,7 @@ pub(super) fn serve(method: MethodFilter, act: Act) -> MethodRouter<Arc<Api>> {
             // It is free when the work is done, also if the client has gone meanwhile.
             let _worker = worker;
             let answered = act(&api, &call);
-            if method != MethodFilter::GET {
+            if is_noted && method != MethodFilter::GET {
                 api.handle.journal().record(requests::note(&uri, &call, &answered));
             }
             answered
@@ -340,6 +258,10 @@ pub(super) fn serve(method: MethodFilter, act: Act) -> MethodRouter<Arc<Api>> {
         .await;
         drop(writer);
         match answered {
+            Ok(Ok(Reply::Later(pause, reply))) => {
+                tokio::time::sleep(pause).await;
+                reply.into_response()
+            }
             Ok(Ok(reply)) => reply.into_response(),
             Ok(Err(error)) => error.into_response(),
             Err(_) => {
@@ -378,7 +300,8 @@ fn read(
         (decoded(name), decoded(value))
     });
     let query = query.collect();
-    Ok(Call { params, query, body, client, user: None, role: Role::Administer, authorization: None })
+    let path = uri.path().to_owned();
+    Ok(Call { path, params, query, body, client, user: None, role: Role::Administer, authorization: None })
 }
 
 /// Text without its `%xx` and `+`. What is no UTF-8 becomes a mark.

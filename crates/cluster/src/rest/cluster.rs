@@ -6,7 +6,7 @@ use streamkeeper_coordination::jobs::JobState;
 use super::api::{Api, Call, Reply, RestError};
 
 /// The version of Flink whose API this is: clients choose by it how they talk.
-const FLINK_VERSION: &str = "2.3.0";
+pub(super) const FLINK_VERSION: &str = "2.3.0";
 
 /// Stands where Flink gives its revision.
 const REVISION: &str = concat!("streamkeeper-", env!("CARGO_PKG_VERSION"));

@@ -1,4 +1,4 @@
-//! From a JobManager that does not lead to the one that does.
+//! From a JobManager that does not lead to the one that does, and from any to the one that has a session of the SQL Gateway.
 //!
 //! Invariants: a request is forwarded once. Whoever gets one that has been, and does not lead, says that there is no leader. The leader judges who
 //! asks for himself: the login goes with the request, and who is known by a certificate, which cannot, is sent to the leader.
@@ -11,10 +11,11 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::api::{Api, RestError};
+use super::gateway::sessions::mark;
 use super::peer;
 use super::proof::{FORWARDED_BY, FORWARDED_FOR};
 use super::requests;
-use super::{events, own, page, pages, prometheus};
+use super::{events, gateway, own, page, pages, prometheus};
 use crate::access::User;
 
 /// Paths that every JobManager answers for itself.
@@ -26,6 +27,23 @@ pub(super) async fn to_leader(State(api): State<Arc<Api>>, request: Request, nex
     let uri = request.uri();
     let asks_this_one = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "local=true"));
     if LOCAL.contains(&uri.path()) || page::is_of(uri.path()) || asks_this_one && own_log(uri.path()) {
+        return next.run(request).await;
+    }
+    let has_only_certificate = request.extensions().get::<User>().is_some()
+        && !request.headers().contains_key(header::AUTHORIZATION);
+    if let Some(session) = gateway::session_of(uri.path()) {
+        let is_forwarded = request.headers().contains_key(FORWARDED_BY);
+        let Some(owner) = owner(&api, session, is_forwarded).await else { return next.run(request).await };
+        if has_only_certificate {
+            return sent_there(&api, request.uri(), &owner);
+        }
+        return forward(&api, request, &owner).await.unwrap_or_else(|reason| {
+            let message = format!("The JobManager that has this session, at {owner}, does not answer: {reason}. If it has died, open a new one.");
+            RestError::new(StatusCode::SERVICE_UNAVAILABLE, message).into_response()
+        });
+    }
+    // A session asks the leader for rows with its client's login. Who has none that can be passed on opens his at the leader.
+    if gateway::is_of(uri.path()) && !has_only_certificate {
         return next.run(request).await;
     }
     let handle = api.handle.clone();
@@ -52,8 +70,7 @@ pub(super) async fn to_leader(State(api): State<Arc<Api>>, request: Request, nex
     if leader.rest_address.is_empty() {
         return no_leader(&format!("{}, which leads, has no REST API", leader.leader)).into_response();
     }
-    if request.extensions().get::<User>().is_some() && !request.headers().contains_key(header::AUTHORIZATION)
-    {
+    if has_only_certificate {
         return sent_there(&api, request.uri(), &leader.rest_address);
     }
     match forward(&api, request, &leader.rest_address).await {
@@ -62,6 +79,17 @@ pub(super) async fn to_leader(State(api): State<Arc<Api>>, request: Request, nex
             no_leader(&format!("{} at {}: {reason}", leader.leader, leader.rest_address)).into_response()
         }
     }
+}
+
+/// Where the JobManager is that has a session of the SQL Gateway, if that is another one that lives.
+async fn owner(api: &Arc<Api>, session: &str, is_forwarded: bool) -> Option<String> {
+    if is_forwarded || session.starts_with(&mark(api.handle.id())) {
+        return None;
+    }
+    let api = api.clone();
+    let others = tokio::task::spawn_blocking(move || events::others(&api)).await.ok()?.ok()?;
+    let owner = others.into_iter().find(|other| session.starts_with(&mark(&other.id)));
+    owner.map(|owner| owner.rest_address).filter(|address| !address.is_empty())
 }
 
 /// Whether a path is of the log of the process that answers: with `local=true` that is the one that is asked.

@@ -139,7 +139,7 @@ mod tests {
                     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
                     Ok(runtime.block_on(axum::body::to_bytes(body, usize::MAX)).expect("a body").to_vec())
                 }
-                Ok(Reply::Json(..) | Reply::File(..)) => panic!("no text"),
+                Ok(Reply::Json(..) | Reply::File(..) | Reply::Later(..)) => panic!("no text"),
                 Err(error) => Err(error.status),
             }
         };

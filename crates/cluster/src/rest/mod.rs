@@ -5,11 +5,11 @@
 //! for the page and Prometheus), and an error is `{"errors": ["…"]}` with the status that Flink gives.
 //!
 //! - `login`: who may ask for what; `forward`: from a standby to the leader; `peer`: how one asks another, and `proof`: is known by it; `pages`: web pages that may not ask
-//! - `api`: a request, an answer and an error; `options`, `tls`: how it is served; `routes`: which path is whose
+//! - `api`: a request; `reply`: an answer and an error; `options`, `tls`: how it is served; `routes`: which path is whose
 //! - `cluster`, `configuration`, `task_managers`, `jobs`, `about`, `vertices`, `checkpoints`, `savepoints`, `rescaling`, `metrics`, `logs`: the answers, by topic, with
 //!   `statistics` (pure); `own`, `upgrade`, `documents`, `zookeeper`: ours, described by `openapi.json`
 //! - `alerts`: what is wrong, what is watched and who is told; `job_list`: jobs, those that need somebody first
-//! - `results`: the rows of queries
+//! - `results`: the rows of queries; `gateway`: Flink's SQL Gateway, whose sessions each JobManager has for itself
 //! - `page`: the web page, which reads all of this; `scripts`: SQL that it has planned; `restorable`: what jobs can begin with; `trend`: the last hours for its charts
 //! - `throwable`: failures as Flink's Java clients read them
 //! - `events`: what has happened, of all JobManagers; `requests`: who has asked for what
@@ -25,6 +25,7 @@ mod documents;
 mod events;
 mod flame_graph;
 mod forward;
+mod gateway;
 mod health;
 mod job_list;
 mod jobs;
@@ -38,6 +39,7 @@ mod pages;
 pub(crate) mod peer;
 mod prometheus;
 mod proof;
+mod reply;
 mod requests;
 mod rerun;
 mod rescaling;
@@ -59,13 +61,13 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use streamkeeper_net::http::{self, Limits};
 use tokio::sync::oneshot;
 
 use self::api::{Api, MAX_WORKING};
-pub use self::options::{KeeperMetrics, RestOptions};
+pub use self::options::{GatewayLimits, KeeperMetrics, RestOptions};
 pub use self::tls::{RestTls, names};
 use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
@@ -79,6 +81,9 @@ const MAX_CONNECTIONS: usize = 256;
 
 /// How long the body of a request may take.
 const BODY: Duration = Duration::from_secs(60);
+
+/// How often it is looked for idle sessions.
+const SESSIONS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Threads beside them, for what must not wait behind requests: health checks, passwords, the audit log.
 const MAX_BESIDE: usize = 4;
@@ -152,6 +157,7 @@ impl RestListener {
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 tokio::select! {
                     never = http::serve(listener, router, limits, secured) => match never {},
+                    () = end_idle_sessions(api.clone()) => Ok(()),
                     () = look(api) => Ok(()),
                     _ = stopped => Ok(()),
                 }
@@ -186,6 +192,18 @@ async fn look(api: Arc<Api>) {
         };
         if let Ok(Err(_)) = tokio::task::spawn_blocking(look).await {
             return std::future::pending().await;
+        }
+    }
+}
+
+/// Ends the sessions of the SQL Gateway that nobody asks for any more, for ever.
+async fn end_idle_sessions(api: Arc<Api>) {
+    loop {
+        tokio::time::sleep(SESSIONS_INTERVAL).await;
+        let (api, idle) = (api.clone(), api.sessions.take_idle(Instant::now()));
+        let end = move || idle.iter().for_each(|session| gateway::sessions::end(&api.handle, session));
+        if tokio::task::spawn_blocking(end).await.is_err() {
+            tracing::error!("queries of idle sessions run until the cluster misses their clients");
         }
     }
 }

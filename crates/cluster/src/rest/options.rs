@@ -33,6 +33,15 @@ impl std::fmt::Debug for KeeperMetrics {
     }
 }
 
+/// What the SQL Gateway of a JobManager keeps at most.
+#[derive(Debug, Clone, Copy)]
+pub struct GatewayLimits {
+    /// Sessions at once.
+    pub sessions: usize,
+    /// A session ends when nobody has asked for it in so long a time; zero: never.
+    pub idleness: Duration,
+}
+
 /// How the REST API is served.
 #[derive(Debug, Clone)]
 pub struct RestOptions {
@@ -60,6 +69,8 @@ pub struct RestOptions {
     pub savepoints: Option<PathBuf>,
     /// `rest.idleness-timeout`: a connection is closed on which nothing happens for so long, as by Flink after five minutes.
     pub idleness_timeout: Duration,
+    /// Those of the SQL Gateway.
+    pub gateway: GatewayLimits,
 }
 
 impl RestOptions {
@@ -84,6 +95,7 @@ impl Default for RestOptions {
             checkpoints: None,
             savepoints: None,
             idleness_timeout: Duration::from_secs(300),
+            gateway: GatewayLimits { sessions: 1_000, idleness: Duration::from_secs(600) },
         }
     }
 }

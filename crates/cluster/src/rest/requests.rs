@@ -62,7 +62,7 @@ pub(super) fn of(parts: &Parts) -> String {
 pub(super) fn note(uri: &Uri, call: &Call, answered: &Result<Reply, RestError>) -> Note {
     let (kind, outcome) = match answered {
         Ok(Reply::Json(status, value)) => (Kind::Request, format!("{}{}", status.as_u16(), named(value))),
-        Ok(Reply::Text(..) | Reply::File(..)) => (Kind::Request, "200".into()),
+        Ok(Reply::Text(..) | Reply::File(..) | Reply::Later(..)) => (Kind::Request, "200".into()),
         Err(error) => (Kind::RequestRefused, format!("{}: {}", error.status.as_u16(), error.message)),
     };
     let path = uri.path_and_query().map_or("", |path| path.as_str());

@@ -14,9 +14,9 @@ use axum::routing::MethodFilter;
 
 use super::api::{Act, Api, MAX_BODY_BYTES, RestError, serve};
 use super::{
-    about, alerts, checkpoints, cluster, configuration, documents, events, flame_graph, forward, health,
-    job_list, jobs, login, logs, metrics, own, page, pages, peer, prometheus, proof, rerun, rescaling,
-    restorable, results, savepoints, scripts, task_managers, trend, upgrade, vertices, zookeeper,
+    about, alerts, checkpoints, cluster, configuration, documents, events, flame_graph, forward, gateway,
+    health, job_list, jobs, login, logs, metrics, own, page, pages, peer, prometheus, proof, rerun,
+    rescaling, restorable, results, savepoints, scripts, task_managers, trend, upgrade, vertices, zookeeper,
 };
 use crate::access::Role;
 
@@ -166,6 +166,24 @@ const OWN: Routes = &[
     (GET, SEE, "/page.js", page::first_js),
 ];
 
+/// They are there behind each of its versions as well.
+const GATEWAY: Routes = &[
+    (GET, SEE, "/info", gateway::info),
+    (GET, SEE, "/api_versions", gateway::versions),
+    (POST, OPERATE, "/sessions", gateway::open),
+    (GET, OPERATE, "/sessions/{session}", gateway::settings),
+    (DELETE, OPERATE, "/sessions/{session}", gateway::close),
+    (POST, OPERATE, "/sessions/{session}/heartbeat", gateway::heartbeat),
+    (POST, OPERATE, "/sessions/{session}/configure-session", gateway::configure),
+    (GET, OPERATE, "/sessions/{session}/complete-statement", gateway::complete),
+    (POST, OPERATE, "/sessions/{session}/statements", gateway::execute),
+    (POST, OPERATE, "/sessions/{session}/scripts", gateway::deploy),
+    (GET, OPERATE, "/sessions/{session}/operations/{operation}/status", gateway::status),
+    (POST, OPERATE, "/sessions/{session}/operations/{operation}/cancel", gateway::cancel),
+    (DELETE, OPERATE, "/sessions/{session}/operations/{operation}/close", gateway::close_operation),
+    (GET, OPERATE, "/sessions/{session}/operations/{operation}/result/{token}", gateway::result),
+];
+
 fn no_file(uri: &Uri) -> RestError {
     RestError::not_found(format!("Unable to load requested file {}.", uri.path()))
 }
@@ -180,7 +198,8 @@ pub(super) fn needs(method: &Method, path: Option<&str>) -> Needs {
         found.map(|(_, needs, ..)| *needs)
     };
     let flink = path.strip_prefix("/v1").filter(|path| path.starts_with('/')).unwrap_or(path);
-    of(OWN, path).or_else(|| of(FLINK, flink)).unwrap_or(ADMINISTER)
+    let of_gateway = || of(GATEWAY, gateway::without_version(path));
+    of(OWN, path).or_else(|| of(FLINK, flink)).or_else(of_gateway).unwrap_or(ADMINISTER)
 }
 
 /// Says what time it is. What the server would write by itself is remembered until the clock passes it: for hours, once that has jumped.
@@ -196,11 +215,17 @@ async fn dated(mut response: Response) -> Response {
 pub(super) fn router(api: Arc<Api>) -> Router {
     let mut router = Router::new();
     for (method, _, path, act) in FLINK {
-        router = router.route(path, serve(*method, *act));
-        router = router.route(&format!("/v1{path}"), serve(*method, *act));
+        router = router.route(path, serve(*method, *act, true));
+        router = router.route(&format!("/v1{path}"), serve(*method, *act, true));
     }
     for (method, _, path, act) in OWN {
-        router = router.route(path, serve(*method, *act));
+        router = router.route(path, serve(*method, *act, true));
+    }
+    // It notes by itself what a statement has changed: most of its requests change nothing of the cluster.
+    for (method, _, path, act) in GATEWAY {
+        for version in [""].iter().chain(&gateway::VERSIONS) {
+            router = router.route(&format!("{version}{path}"), serve(*method, *act, false));
+        }
     }
     router
         .fallback(async |uri: Uri| no_file(&uri))
@@ -227,7 +252,7 @@ mod tests {
 
     #[test]
     fn whoever_changes_something_needs_more_than_to_see() {
-        for (method, needs, path, _) in FLINK.iter().chain(OWN) {
+        for (method, needs, path, _) in FLINK.iter().chain(OWN).chain(GATEWAY) {
             let is_open = [peer::LIVENESS, peer::READINESS].contains(path);
             assert_eq!(*needs == ANYBODY, is_open, "{path}");
             assert!(*method == GET || [OPERATE, ADMINISTER].contains(needs), "{path}");
@@ -240,6 +265,7 @@ mod tests {
         assert_eq!(needs(&Method::HEAD, Some("/jobs/{jobid}")), SEE);
         assert_eq!(needs(&Method::PATCH, Some("/jobs/{jobid}")), OPERATE);
         assert_eq!(needs(&Method::PUT, Some("/v1/streamkeeper/config/{*scope}")), ADMINISTER);
+        assert_eq!(needs(&Method::GET, Some("/v4/sessions/{session}")), OPERATE);
         for (method, path) in [(Method::DELETE, "/jobs/{jobid}"), (Method::GET, "/new"), (Method::TRACE, "/")]
         {
             assert_eq!(needs(&method, Some(path)), ADMINISTER, "{method} {path}");

@@ -19,7 +19,7 @@ struct Wanted {
     script: String,
 }
 
-fn console(api: &Api) -> Result<&Arc<dyn Console>, RestError> {
+pub(super) fn console(api: &Api) -> Result<&Arc<dyn Console>, RestError> {
     let none = || {
         let message = "The jobs of this cluster are a compiled program's: it takes no SQL.";
         RestError::new(StatusCode::NOT_IMPLEMENTED, message)

@@ -1,7 +1,7 @@
 //! The cluster's commands: its processes, and what is asked of them.
 //!
 //! - `planner`: from a job's spec to its graph, the same in every process
-//! - `scripts`: SQL that a JobManager plans for the web page
+//! - `scripts`: SQL that a JobManager plans for the web page; `session`: for a client of the SQL Gateway, whose rows `gateway_rows` writes
 //! - `roles`: `standalone`, `jobmanager`, `taskmanager`
 //! - `catalog`: the cluster's tables and views in a session
 //! - `find`: where a cluster is; `client`: requests to its REST API; `job_ids`: shortened ones; `submit`: `run`, with `printed`, what its jobs print; `verbs`: `list`, `info`, `cancel`
@@ -19,6 +19,7 @@ mod client;
 mod documents;
 mod events;
 mod find;
+mod gateway_rows;
 mod gc;
 mod inspect;
 pub(crate) mod job_ids;
@@ -32,6 +33,7 @@ mod rescale;
 mod roles;
 mod savepoint;
 mod scripts;
+mod session;
 mod state_rows;
 mod submit;
 mod upgrade;

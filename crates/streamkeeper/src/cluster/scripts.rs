@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use serde_json::{Value, json};
-use streamkeeper_cluster::console::{Column, Console, Row, Script, ScriptError, Step};
+use streamkeeper_cluster::console::{self, Column, Console, Row, Script, ScriptError, Settings, Step};
 use streamkeeper_cluster::shown_script;
 use streamkeeper_connectors::connector::{Described, describe};
 use streamkeeper_connectors::declared::{Declared, Kind};
@@ -16,10 +16,9 @@ use streamkeeper_connectors::schema::Field;
 use streamkeeper_coordination::catalog::Catalog;
 use streamkeeper_coordination::jobs::JobSpec;
 use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::config::secret::is_secret;
-use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
 use streamkeeper_dataflow::results::Results;
-use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE};
 use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::error::SqlError;
@@ -29,6 +28,7 @@ use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 use streamkeeper_sql::zone::Zone;
 
 use super::planner::SqlPlanner;
+use super::session::{ClientSession, NO_ANALYSIS, forbidden, is_of_process};
 use super::{catalog, query, submit};
 
 /// Queries whose columns are remembered.
@@ -53,14 +53,7 @@ impl Console for Scripts {
     fn plan(&self, script: &str, catalog: &Catalog) -> Result<Script, ScriptError> {
         let refuse = |error: SqlError| refusal(&error, script);
         let other = |message: String| ScriptError { message, place: None };
-        let directory = std::env::current_dir()
-            .map_err(|e| other(format!("the current directory cannot be had: {e}")))?;
-        let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
-        // A script begins with the cluster's configuration. What is nobody else's each process has by itself.
-        let is_own = |key: &str| is_of_zookeeper_client(key) || is_setting(key) || is_secret(key);
-        for (key, value) in self.config.entries().iter().filter(|(key, _)| !is_own(key)) {
-            config.set(key, value).map_err(other)?;
-        }
+        let (config, directory) = self.beginning().map_err(other)?;
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
         let loaded = catalog::load_from(catalog, &mut session);
@@ -70,7 +63,10 @@ impl Console for Scripts {
             return Err(other("the script has no statement: there is nothing to run".into()));
         }
         for statement in &statements {
-            if let Some(message) = forbidden(&statement.node) {
+            let resets = matches!(statement.node, Statement::Reset(_));
+            let resets = resets
+                .then_some("There is nothing to RESET: each script begins with the cluster's configuration");
+            if let Some(message) = resets.or(forbidden(&statement.node)) {
                 let place = [statement.line, statement.column, statement.line, statement.column + 1];
                 return Err(ScriptError { message: message.into(), place: Some(place) });
             }
@@ -82,8 +78,7 @@ impl Console for Scripts {
             let source = script.get(statement.span.clone()).unwrap_or_default().to_owned();
             match result {
                 StatementResult::Job(job) if job.analyzes => {
-                    let message = "EXPLAIN ANALYZE is for `streamkeeper sql -m`. Here, run the query: its job's page shows the rows, time and state of each operator";
-                    return Err(other(message.into()));
+                    return Err(other(NO_ANALYSIS.into()));
                 }
                 StatementResult::Job(job) => {
                     inserts.push(source);
@@ -99,6 +94,11 @@ impl Console for Scripts {
         }
         planned.changes = loaded.changes_in(&session);
         Ok(planned)
+    }
+
+    fn session(&self, settings: &Settings) -> Result<Box<dyn console::Session>, String> {
+        let (config, directory) = self.beginning()?;
+        Ok(Box::new(ClientSession::new(config, settings, directory)?))
     }
 
     fn rows(
@@ -150,6 +150,20 @@ impl Console for Scripts {
 impl Scripts {
     pub(super) fn new(config: Config) -> Self {
         Self { config, queries: Mutex::default() }
+    }
+
+    /// What scripts and sessions begin with: the cluster's configuration, and the directory of this process. What is nobody else's each process has
+    /// by itself.
+    fn beginning(&self) -> Result<(Config, std::path::PathBuf), String> {
+        let directory =
+            std::env::current_dir().map_err(|e| format!("the current directory cannot be had: {e}"))?;
+        let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
+        for (key, value) in
+            self.config.entries().iter().filter(|(key, _)| !is_of_process(key) && !is_secret(key))
+        {
+            config.set(key, value)?;
+        }
+        Ok((config, directory))
     }
 
     fn step(
@@ -238,22 +252,6 @@ fn definition(session: &mut Session, text: &str) -> Option<String> {
 /// Whether a statement leads to the job that a later one ends.
 fn is_of_set(statement: &Spanned<Statement>) -> bool {
     matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_))
-}
-
-/// Why a statement is not for a process that others use as well.
-fn forbidden(statement: &Statement) -> Option<&'static str> {
-    match statement {
-        Statement::Set(Some((key, _))) if is_setting(key) || is_of_zookeeper_client(key) => Some(
-            "The cluster's processes log in by their own configuration: this key has no place in a script",
-        ),
-        Statement::Reset(_) => {
-            Some("There is nothing to RESET: each script begins with the cluster's configuration")
-        }
-        Statement::CompilePlan { .. } => {
-            Some("COMPILE PLAN writes a file: use `streamkeeper sql`, where you can read it")
-        }
-        _ => None,
-    }
 }
 
 fn refusal(error: &SqlError, script: &str) -> ScriptError {

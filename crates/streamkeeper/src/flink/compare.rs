@@ -64,7 +64,7 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
     let whole = Script::new(read_script(args.file.as_deref(), args.execute.as_deref())?)?;
     let script = whole.with_text(only_queries(&whole.text, &whole.statements))?;
     let translated = script.translated(&config)?;
-    let http = Http::new(&args.target).map_err(Failure::usage)?;
+    let http = Http::new(&args.target, &config).map_err(Failure::usage)?;
     let mut session = script.session(config.clone());
     let mut plan = Plan { script: &script, session: &mut session, written: HashMap::new() };
     let targets = targets(&whole);

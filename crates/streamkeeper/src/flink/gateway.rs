@@ -82,7 +82,7 @@ impl Gateway {
     ) -> Result<Self, Error> {
         let mut gateway = Self { http, session: String::new(), properties: BTreeMap::new(), interrupted };
         let versions = match gateway.json(Method::GET, "/api_versions", None) {
-            // A JobManager, perhaps.
+            // A JobManager of Flink's, perhaps.
             Err(Error::Refused(_)) => return Err(gateway.is_none()),
             versions => versions?,
         };

@@ -1,11 +1,19 @@
 //! Requests to a server of Flink's that the user has named, and to no other: redirects and proxies are not followed.
+//!
+//! A server that says that it is a JobManager of Streamkeeper and wants a login is asked as all commands ask those. No other gets that login.
 
 use std::fmt;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use hyper::header::WWW_AUTHENTICATE;
 use serde_json::Value;
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_net::answer::Answer;
 use streamkeeper_net::blocking::{Client, Method, Server, StatusCode};
 use streamkeeper_net::client::{ClientSettings, trusting};
+
+use crate::rest::{HINT, Rest};
 
 /// How long a request may take, and of that the connection.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -16,11 +24,16 @@ const MAX_ANSWER_BYTES: usize = 256 << 20;
 
 /// A server, and what stands before the paths of its API.
 #[derive(Clone)]
-pub(super) struct Http(Server);
+pub(super) struct Http {
+    server: Server,
+    config: Config,
+    /// The way to it, once it has asked for a login.
+    with_login: Arc<OnceLock<Rest>>,
+}
 
 impl Http {
     /// The server at a URL; without `http://` before it, too.
-    pub(super) fn new(url: &str) -> Result<Self, String> {
+    pub(super) fn new(url: &str, config: &Config) -> Result<Self, String> {
         let url = url.trim();
         let wrong = |reason: &str| Err(format!("{url} is not the URL of a server: {reason}"));
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
@@ -38,14 +51,14 @@ impl Http {
         let settings = ClientSettings::new(CONNECT_TIMEOUT, trusting(None));
         let client = Client::new(ClientSettings { idleness: TIMEOUT, ..settings }, MAX_ANSWER_BYTES);
         match Server::new(&format!("{scheme}://{rest}"), None, client) {
-            Some(server) => Ok(Self(server)),
+            Some(server) => Ok(Self { server, config: config.clone(), with_login: Arc::default() }),
             None => wrong("write it as http://HOST:PORT"),
         }
     }
 
     /// The host, without port.
     pub(super) fn host(&self) -> &str {
-        let authority = self.0.url().split('/').nth(2).unwrap_or_default();
+        let authority = self.server.url().split('/').nth(2).unwrap_or_default();
         match authority.rsplit_once(':') {
             Some((host, port)) if port.bytes().all(|digit| digit.is_ascii_digit()) => host,
             _ => authority,
@@ -59,16 +72,39 @@ impl Http {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, String), String> {
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let answer = self.0.ask(method, path, "application/json", body);
+        let url = self.server.url();
+        let answer = match self.with_login.get() {
+            Some(rest) => rest.ask(url, &method, path, body),
+            None => self.server.ask(
+                method.clone(),
+                path,
+                "application/json",
+                body.map(Value::to_string).unwrap_or_default(),
+            ),
+        };
         let answer = answer.map_err(|error| format!("{self} does not answer: {}", error.reason))?;
-        Ok((answer.status, answer.text()))
+        if !wants_our_login(&answer) {
+            return Ok((answer.status, answer.text()));
+        }
+        let rest = Rest::new(&self.config, TIMEOUT, MAX_ANSWER_BYTES, Some(url));
+        match self
+            .with_login
+            .set(rest.map_err(|failure| failure.message.trim_start_matches("error: ").to_owned())?)
+        {
+            Ok(()) => self.ask(method, path, body),
+            Err(_) => Err(format!("{self} needs a login, or another one: {HINT}")),
+        }
     }
+}
+
+fn wants_our_login(answer: &Answer) -> bool {
+    let mut ways = answer.headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|way| way.to_str().ok());
+    answer.status == StatusCode::UNAUTHORIZED && ways.any(|way| way.contains(r#"realm="Streamkeeper""#))
 }
 
 impl fmt::Display for Http {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        self.server.fmt(f)
     }
 }
 
@@ -78,7 +114,10 @@ mod tests {
 
     #[test]
     fn a_server_is_named_by_its_url() {
-        let of = |url: &str| Http::new(url).map(|http| (http.to_string(), http.host().to_owned()));
+        let of = |url: &str| {
+            Http::new(url, &streamkeeper_sql::config::new())
+                .map(|http| (http.to_string(), http.host().to_owned()))
+        };
         let expected = |url: &str, host: &str| Ok((url.to_owned(), host.to_owned()));
         assert_eq!(of("http://flink:8083/"), expected("http://flink:8083", "flink"));
         assert_eq!(of("flink:8083"), expected("http://flink:8083", "flink"));

@@ -51,7 +51,7 @@ pub(crate) fn submit(submission: Submission<'_>) -> Result<(), Failure> {
     let script = Script::new(submission.script.clone())?;
     let translated = script.translated(&submission.config)?;
     let properties = script.properties(&submission.config, submission.set)?;
-    let http = Http::new(submission.target).map_err(Failure::usage)?;
+    let http = Http::new(submission.target, &submission.config).map_err(Failure::usage)?;
     let mut config = submission.config.clone();
     for (key, value) in submission.set.iter().filter_map(|pair| pair.split_once('=')) {
         // Flink takes keys and values that nobody knows here, but the zone is read here as well.
@@ -263,8 +263,8 @@ fn reason(submission: &Submission<'_>, remote: &Remote, job: &str) -> String {
     };
     let unknown = "its JobManager knows why; name it with -m HOST:PORT to be told here".to_owned();
     let Some(address) = submission.jobmanager.map(str::to_owned).or_else(of_gateway) else { return unknown };
-    let asked =
-        Http::new(&address).and_then(|http| http.ask(Method::GET, &format!("/jobs/{job}/exceptions"), None));
+    let asked = Http::new(&address, &submission.config)
+        .and_then(|http| http.ask(Method::GET, &format!("/jobs/{job}/exceptions"), None));
     let answer: Option<Value> = asked.ok().and_then(|(_, text)| serde_json::from_str(&text).ok());
     let trace =
         answer.as_ref().and_then(|answer| answer["exceptionHistory"]["entries"][0]["stacktrace"].as_str());

@@ -33,7 +33,7 @@ const ANY: &str = "";
 
 /// What may stand where the cursor is.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(crate) enum Found {
     /// One of these, from this place on.
     Words(usize, Vec<String>),
     /// A file's name, which begins at this place within quotes.
@@ -41,7 +41,7 @@ pub(super) enum Found {
 }
 
 /// Completes the word that ends at `cursor`.
-pub(super) fn complete(session: &Session, text: &str, cursor: usize) -> Found {
+pub(crate) fn complete(session: &Session, text: &str, cursor: usize) -> Found {
     let before = text.get(..cursor).unwrap_or(text);
     let (complete, rest) = split(before);
     // A comment may follow the last statement.

@@ -6,7 +6,7 @@
 //!
 //! Invariant: whatever fails, fails alone. The shell ends when its user says so, or with the terminal.
 
-mod completion;
+pub(crate) mod completion;
 mod history;
 mod input;
 mod jobs;

@@ -86,6 +86,24 @@ pub(super) fn write_object<'a>(
     Ok(())
 }
 
+/// Appends the values of a row as an array.
+pub(crate) fn write_array(
+    options: &JsonOptions,
+    columns: &[Column<'_>],
+    row: usize,
+    out: &mut Vec<u8>,
+) -> OperatorResult<()> {
+    out.push(b'[');
+    for (at, column) in columns.iter().enumerate() {
+        if at > 0 {
+            out.push(b',');
+        }
+        write_nullable(options, column.array, &column.cells, row, out)?;
+    }
+    out.push(b']');
+    Ok(())
+}
+
 fn quoted(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(b'"');
     write(out);

@@ -16,7 +16,7 @@ pub(crate) use changes::{
     CANAL_OPTIONS, ChangeDecoder, ChangeEncoder, ChangeOptions, DEBEZIUM_OPTIONS, NAMES as CHANGE_LOGS,
 };
 pub(crate) use decode::JsonDecoder;
-pub(crate) use encode::{JsonEncoder, write_string};
+pub(crate) use encode::{JsonEncoder, write_array, write_string};
 pub(crate) use origin::metadata_type;
 pub(crate) use shape::Shape;
 

@@ -1,0 +1,110 @@
+//! Which batches of a query are on which page: pure.
+//!
+//! Invariants: each row is on one page, and pages are given in order. The last one can be had again, for a client that has lost the answer. No row
+//! is kept here for that: the job keeps its batches until later ones are asked for.
+
+/// A page that was given.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Given {
+    /// The position of its first batch, and how many it has.
+    pub(super) from: u64,
+    pub(super) batches: usize,
+    pub(super) rows: u64,
+}
+
+/// What a client gets for a token.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Page {
+    /// What there is from this position on, of at most so many rows.
+    Next {
+        from: u64,
+        most: u64,
+    },
+    Again(Given),
+    End,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Cursor {
+    /// That of the first page that was not given.
+    token: u64,
+    last: Given,
+    /// How many more rows there may be.
+    left: u64,
+    has_end: bool,
+    /// Pages without rows, since the last that had some.
+    empty: u32,
+}
+
+impl Cursor {
+    pub(super) fn new(limit: Option<u64>) -> Self {
+        Self { left: limit.unwrap_or(u64::MAX), ..Self::default() }
+    }
+
+    /// # Errors
+    /// Says which pages there are.
+    pub(super) fn page(&self, token: u64) -> Result<Page, String> {
+        match self.token.checked_sub(token) {
+            Some(0) if token > 0 && (self.has_end || self.left == 0) => Ok(Page::End),
+            Some(0) => Ok(Page::Next { from: self.position(), most: self.left }),
+            Some(1) => Ok(Page::Again(self.last)),
+            _ => Err(format!(
+                "There is no page {token}: the next one is {}, and only the one before that can be had again.",
+                self.token
+            )),
+        }
+    }
+
+    /// The next page was given, with so many batches and rows.
+    pub(super) fn gave(&mut self, batches: usize, rows: u64, has_end: bool) {
+        self.last = Given { from: self.position(), batches, rows };
+        self.token += 1;
+        self.left = self.left.saturating_sub(rows);
+        self.has_end = has_end;
+        self.empty = if batches > 0 || has_end { 0 } else { self.empty.saturating_add(1) };
+    }
+
+    fn position(&self) -> u64 {
+        self.last.from + self.last.batches as u64
+    }
+
+    /// The position behind the end, if that was seen: whoever asks for it lets the job finish.
+    pub(super) fn behind_end(&self) -> Option<u64> {
+        self.has_end.then(|| self.position() + 1)
+    }
+
+    /// How many pages in a row had nothing.
+    pub(super) fn empty_pages(&self) -> u32 {
+        self.empty
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_follow_each_other_and_the_last_can_be_had_again() {
+        let mut cursor = Cursor::new(None);
+        assert!(cursor.page(1).is_err());
+        cursor.gave(0, 0, false);
+        assert_eq!((cursor.page(1), cursor.empty_pages()), (Ok(Page::Next { from: 0, most: u64::MAX }), 1));
+        cursor.gave(2, 10, false);
+        assert_eq!(cursor.page(1), Ok(Page::Again(Given { from: 0, batches: 2, rows: 10 })));
+        assert!(cursor.page(0).is_err() && cursor.page(3).is_err() && cursor.page(u64::MAX).is_err());
+        assert!(matches!(cursor.page(2), Ok(Page::Next { from: 2, .. })));
+        assert_eq!(cursor.behind_end(), None);
+        cursor.gave(1, 5, true);
+        assert_eq!((cursor.page(3), cursor.behind_end()), (Ok(Page::End), Some(4)));
+    }
+
+    #[test]
+    fn rows_end_at_their_limit_behind_a_first_page() {
+        let mut cursor = Cursor::new(Some(7));
+        cursor.gave(1, 5, false);
+        assert_eq!(cursor.page(1), Ok(Page::Next { from: 1, most: 2 }));
+        cursor.gave(1, 2, false);
+        assert_eq!((cursor.page(2), cursor.behind_end()), (Ok(Page::End), None));
+        assert_eq!(Cursor::new(Some(0)).page(0), Ok(Page::Next { from: 0, most: 0 }));
+    }
+}

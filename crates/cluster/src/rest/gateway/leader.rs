@@ -1,0 +1,125 @@
+//! What only the leader can tell or do, asked for a client: here if this JobManager leads, and otherwise there, with the client's login.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{Method, StatusCode, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+use serde_json::Value;
+use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_zookeeper::block_on;
+
+use super::super::api::{Act, Api, Call, JSON, Reply, RestError};
+use super::super::{results, savepoints};
+use super::operation::{Fetched, Jobs};
+use crate::job_id::JobId;
+use crate::jobmanager::JobManagerHandle;
+
+/// How long a leader may take: a thread waits for it.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Its answers are no larger, in bytes: the largest row, as Base64.
+const MAX_ANSWER_BYTES: usize = 16 << 20;
+
+/// A page has batches until they are so large, in bytes.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// A request of a client.
+pub(super) struct Asking<'a>(pub(super) &'a Api, pub(super) &'a Call);
+
+impl Jobs for Asking<'_> {
+    fn handle(&self) -> &JobManagerHandle {
+        &self.0.handle
+    }
+
+    fn fetch(&self, job: JobId, attempt: Option<u32>, from: u64) -> Result<Fetched, RestError> {
+        fetch(self.0, self.1, job, attempt, from)
+    }
+
+    fn savepoint(&self, job: JobId, trigger: &str) -> Result<Option<String>, RestError> {
+        savepoint(self.0, self.1, job, trigger)
+    }
+}
+
+fn fetch(api: &Api, call: &Call, job: JobId, attempt: Option<u32>, from: u64) -> Result<Fetched, RestError> {
+    #[derive(Deserialize)]
+    struct Answer {
+        state: JobState,
+        attempt: Option<u32>,
+        batches: Vec<String>,
+        ended: bool,
+        error: Option<String>,
+    }
+    let attempt = attempt.map(|attempt| format!("&attempt={attempt}")).unwrap_or_default();
+    let path = format!("/v1/streamkeeper/jobs/{job}/results?from={from}&max-bytes={PAGE_BYTES}{attempt}");
+    let answer = ask(api, call.with(&path, &[("jobid", &job.to_string())], None)?, &path, results::fetch)?;
+    let Answer { state, attempt, batches, ended, error } = serde_json::from_value(answer).map_err(damaged)?;
+    let batches =
+        batches.iter().map(|batch| STANDARD.decode(batch)).collect::<Result<_, _>>().map_err(damaged)?;
+    Ok(Fetched { state, attempt, batches, has_end: ended, error })
+}
+
+/// Lets a job end with a savepoint; gives the id of that request.
+pub(super) fn stop(api: &Api, call: &Call, job: JobId, body: Value) -> Result<String, RestError> {
+    let path = format!("/jobs/{job}/stop");
+    let answer =
+        ask(api, call.with(&path, &[("jobid", &job.to_string())], Some(&body))?, &path, savepoints::stop)?;
+    let id = answer["request-id"].as_str().and_then(|id| id.parse::<JobId>().ok());
+    id.map(|id| id.to_string()).ok_or_else(|| damaged("it names no request"))
+}
+
+fn savepoint(api: &Api, call: &Call, job: JobId, trigger: &str) -> Result<Option<String>, RestError> {
+    let path = format!("/jobs/{job}/savepoints/{trigger}");
+    let call = call.with(&path, &[("jobid", &job.to_string()), ("triggerid", trigger)], None)?;
+    let operation = &ask(api, call, &path, savepoints::savepoint_status)?["operation"];
+    match operation["failure-cause"]["stack-trace"].as_str() {
+        Some(reason) => {
+            Err(RestError::new(StatusCode::CONFLICT, format!("Job {job} was not stopped: {reason}")))
+        }
+        None => Ok(operation["location"].as_str().map(str::to_owned)),
+    }
+}
+
+fn damaged(reason: impl std::fmt::Display) -> RestError {
+    RestError::new(StatusCode::BAD_GATEWAY, format!("The leader's answer cannot be read: {reason}"))
+}
+
+fn away(reason: impl std::fmt::Display) -> RestError {
+    RestError::new(StatusCode::SERVICE_UNAVAILABLE, format!("No leader answers: {reason}"))
+}
+
+/// The answer to a request for `path`, which `act` gives where it leads. One with a body is a POST.
+fn ask(api: &Api, call: Call, path: &str, act: Act) -> Result<Value, RestError> {
+    let (leads, leader) = api.handle.leadership()?;
+    if leads {
+        return match act(api, &call)? {
+            Reply::Json(_, answer) => Ok(answer),
+            _ => Err(damaged("it is no JSON")),
+        };
+    }
+    let leader = leader.filter(|leader| leader.leader != api.handle.id() && !leader.rest_address.is_empty());
+    let leader = leader.ok_or_else(|| away("nobody leads just now"))?;
+    let method = if call.body.is_empty() { Method::GET } else { Method::POST };
+    let mut request = Request::builder().method(method).uri(path).header(header::CONTENT_TYPE, JSON);
+    if let Some(login) = call.authorization {
+        request = request.header(header::AUTHORIZATION, login);
+    }
+    let request = request.body(Body::from(call.body)).map_err(damaged)?;
+    let answered = async {
+        let answer = api.way(None).send(request, &leader.rest_address).await?;
+        let status = answer.status();
+        let body = axum::body::to_bytes(answer.into_body(), MAX_ANSWER_BYTES).await;
+        Ok((status, body.map_err(|error| error.to_string())?))
+    };
+    let answered: Result<_, String> = block_on(async { tokio::time::timeout(PATIENCE, answered).await })
+        .unwrap_or_else(|_| Err(format!("it is silent for {} s", PATIENCE.as_secs())));
+    let (status, body) = answered.map_err(|reason| away(format!("{}: {reason}", leader.leader)))?;
+    let answer: Value = serde_json::from_slice(&body).map_err(damaged)?;
+    match answer["errors"][0].as_str() {
+        _ if status.is_success() => Ok(answer),
+        reason => Err(RestError::new(status, reason.unwrap_or("The leader does not say why it refuses."))),
+    }
+}

@@ -1,0 +1,206 @@
+//! Flink's SQL Gateway: sessions in which statements are executed, and their results page by page.
+//!
+//! A session lives in the JobManager at which it was opened, whether that leads or not, so that it outlasts leaders; the others forward to it. Nothing runs for it between
+//! requests: a statement is planned and submitted before its request is answered, and rows stay with their job until they are asked for.
+//!
+//! - `sessions`: who has which, and their limits; `statement`: what is done for one; `operation`: what has become of it
+//! - `cursor`: which rows are on which page (pure); `page`: how a page is written; `leader`: what only the leader can tell
+
+mod cursor;
+mod leader;
+mod operation;
+mod page;
+pub(super) mod sessions;
+mod statement;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use self::leader::Asking;
+use self::operation::Operation;
+use self::sessions::{Session, end};
+use super::api::{Api, Call, Reply, RestError, unresolved};
+use super::cluster::FLINK_VERSION;
+use super::scripts::console;
+use crate::console::{Outcome, RowFormat, Settings};
+use crate::lock::lock;
+
+/// What its paths may begin with. They answer alike.
+pub(super) const VERSIONS: [&str; 4] = ["/v1", "/v2", "/v3", "/v4"];
+
+/// A path as it is in all versions.
+pub(super) fn without_version(path: &str) -> &str {
+    let plain = VERSIONS.iter().find_map(|version| path.strip_prefix(version));
+    plain.filter(|plain| plain.starts_with('/')).unwrap_or(path)
+}
+
+/// The handle of the session that a path is about.
+pub(super) fn session_of(path: &str) -> Option<&str> {
+    without_version(path).strip_prefix("/sessions/")?.split('/').next()
+}
+
+/// Whether a path is the gateway's.
+pub(super) fn is_of(path: &str) -> bool {
+    matches!(without_version(path).split('/').nth(1), Some("info" | "api_versions" | "sessions"))
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Opening {
+    properties: Option<Settings>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase")]
+struct Statement {
+    statement: String,
+    execution_config: Option<Settings>,
+    execution_timeout: Option<i64>,
+}
+
+#[derive(Deserialize, Default)]
+struct Completion {
+    statement: String,
+    position: usize,
+}
+
+fn body<T: DeserializeOwned + Default>(call: &Call) -> Result<T, RestError> {
+    if call.body.is_empty() {
+        return Ok(T::default());
+    }
+    serde_json::from_slice(&call.body)
+        .map_err(|e| RestError::bad_request(format!("Request did not match expected format: {e}")))
+}
+
+fn session(api: &Api, call: &Call) -> Result<Arc<Session>, RestError> {
+    api.sessions.of(call.param("session"), call.user.as_deref())
+}
+
+fn statement(call: &Call) -> Result<(String, Settings), RestError> {
+    let Statement { statement, execution_config, execution_timeout } = body(call)?;
+    if execution_timeout.is_some_and(|timeout| timeout > 0) {
+        return Err(RestError::bad_request(
+            "executionTimeout is not supported, as in Flink: cancel the operation.",
+        ));
+    }
+    Ok((statement, execution_config.unwrap_or_default()))
+}
+
+/// `GET /info`.
+pub(super) fn info(_: &Api, _: &Call) -> Result<Reply, RestError> {
+    Ok(json!({ "productName": "Streamkeeper", "version": FLINK_VERSION }).into())
+}
+
+/// `GET /api_versions`.
+pub(super) fn versions(_: &Api, _: &Call) -> Result<Reply, RestError> {
+    Ok(json!({ "versions": VERSIONS.map(|version| version[1..].to_uppercase()) }).into())
+}
+
+/// `POST /sessions`.
+pub(super) fn open(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let Opening { properties } = body(call)?;
+    let sql = console(api)?.session(&properties.unwrap_or_default()).map_err(RestError::bad_request)?;
+    let handle = api.sessions.open(call.user.clone(), sql, Instant::now())?;
+    Ok(json!({ "sessionHandle": handle }).into())
+}
+
+/// `GET /sessions/:session`.
+pub(super) fn settings(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let session = session(api, call)?;
+    let settings = lock(&session.sql).settings();
+    Ok(json!({ "properties": settings }).into())
+}
+
+/// `DELETE /sessions/:session`: its queries end, and its other jobs run on.
+pub(super) fn close(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let session = session(api, call)?;
+    api.sessions.remove(call.param("session"));
+    end(&api.handle, &session);
+    Ok(json!({ "status": "CLOSED" }).into())
+}
+
+/// `POST /sessions/:session/heartbeat`.
+pub(super) fn heartbeat(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    session(api, call)?;
+    Ok(json!({}).into())
+}
+
+/// `POST /sessions/:session/configure-session`: a statement without a result, of which an error is the answer.
+pub(super) fn configure(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let (session, (text, settings)) = (session(api, call)?, statement(call)?);
+    let mut sql = lock(&session.sql);
+    let (outcome, changes) = statement::plan(api, &mut **sql, &text, &settings)?;
+    if !matches!(outcome, Outcome::Done) {
+        return Err(RestError::bad_request(
+            "A session is configured by SET, RESET, USE, and CREATE, ALTER and DROP without a query: execute other statements.",
+        ));
+    }
+    statement::carry_out(api, call, outcome, changes)?;
+    Ok(json!({}).into())
+}
+
+/// `GET /sessions/:session/complete-statement`, which has a body.
+pub(super) fn complete(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let (session, Completion { statement, position }) = (session(api, call)?, body(call)?);
+    let candidates = lock(&session.sql).complete(&statement, position, &*api.handle.catalog()?);
+    Ok(json!({ "candidates": candidates }).into())
+}
+
+/// `POST /sessions/:session/statements`. What is wrong with the statement is told by its operation.
+pub(super) fn execute(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let (session, (text, settings)) = (session(api, call)?, statement(call)?);
+    // The next statement finds what this one has changed.
+    let mut sql = lock(&session.sql);
+    api.sessions.make_room(&api.handle, &session)?;
+    let planned = statement::plan(api, &mut **sql, &text, &settings);
+    let begun = planned.and_then(|(outcome, changes)| statement::carry_out(api, call, outcome, changes));
+    let handle = session.keep(begun.unwrap_or_else(Operation::failed));
+    Ok(json!({ "operationHandle": handle }).into())
+}
+
+/// `GET …/operations/:operation/status`.
+pub(super) fn status(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let operation = session(api, call)?.operation(call.param("operation"))?;
+    let mut operation = lock(&operation);
+    operation.follow(&Asking(api, call));
+    Ok(json!({ "status": operation.status() }).into())
+}
+
+/// `POST …/operations/:operation/cancel`.
+pub(super) fn cancel(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let operation = session(api, call)?.operation(call.param("operation"))?;
+    let mut operation = lock(&operation);
+    operation.cancel(&api.handle)?;
+    Ok(json!({ "status": operation.status() }).into())
+}
+
+/// `DELETE …/operations/:operation/close`.
+pub(super) fn close_operation(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let operation = session(api, call)?.take_operation(call.param("operation"))?;
+    lock(&operation).close(&api.handle);
+    Ok(json!({ "status": "CLOSED" }).into())
+}
+
+/// `GET …/operations/:operation/result/:token?rowFormat=`.
+pub(super) fn result(api: &Api, call: &Call) -> Result<Reply, RestError> {
+    let operation = session(api, call)?.operation(call.param("operation"))?;
+    let format = match call.query("rowFormat") {
+        None => RowFormat::Json,
+        Some(name) if name.eq_ignore_ascii_case("JSON") => RowFormat::Json,
+        Some(name) if name.eq_ignore_ascii_case("PLAIN_TEXT") => RowFormat::PlainText,
+        Some(other) => return Err(unresolved("query", "rowFormat", other)),
+    };
+    let asked = page::Asked { path: &call.path, token: call.parse("token")?, format };
+    lock(&operation).page(&Asking(api, call), &asked)
+}
+
+/// `POST /sessions/:session/scripts`.
+pub(super) fn deploy(_: &Api, _: &Call) -> Result<Reply, RestError> {
+    let message = "A script gets no cluster of its own here: execute its statements in the session.";
+    Err(RestError::new(StatusCode::NOT_IMPLEMENTED, message))
+}

@@ -1,0 +1,306 @@
+//! What has become of a statement. It moves on when its client asks.
+//!
+//! Invariants: a result has each row once and in order, or ends with an error that is given from then on; it is never shorter in silence. A query's
+//! job ends with its operation, and a job that writes does not.
+
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use streamkeeper_coordination::Error as Coordination;
+use streamkeeper_coordination::jobs::JobState;
+
+use super::super::reply::{Reply, RestError};
+use super::cursor::{Cursor, Page};
+use super::page::{Asked, Head, Table};
+use crate::console::Rows;
+use crate::error::Error;
+use crate::job_id::JobId;
+use crate::jobmanager::JobManagerHandle;
+
+/// How long nobody may tell of a job before its client is told so: longer than it takes to depose a leader whose host is gone.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Clients ask again at once when there was nothing: the answer comes so much later, at first and at most.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+
+/// The cluster, as it is asked for one request of a client.
+pub(super) trait Jobs {
+    fn handle(&self) -> &JobManagerHandle;
+
+    /// The batches of a query from a position on. Those before it are forgotten then.
+    fn fetch(&self, job: JobId, attempt: Option<u32>, from: u64) -> Result<Fetched, RestError>;
+
+    /// Where the savepoint of a request is; `None`: it is still being taken.
+    fn savepoint(&self, job: JobId, trigger: &str) -> Result<Option<String>, RestError>;
+}
+
+/// Batches of a query, or why there are none.
+pub(super) struct Fetched {
+    pub(super) state: JobState,
+    pub(super) attempt: Option<u32>,
+    pub(super) batches: Vec<Vec<u8>>,
+    /// The end follows them.
+    pub(super) has_end: bool,
+    pub(super) error: Option<String>,
+}
+
+/// What has to happen to a job before its statement is done.
+pub(super) enum Awaited {
+    Finish,
+    /// In whatever way.
+    End,
+    /// That of the request with this id.
+    Savepoint(String),
+}
+
+enum State {
+    Done(Table),
+    Awaits(JobId, Awaited),
+    Query(Query),
+    Failed(StatusCode, String),
+    Canceled,
+}
+
+struct Query {
+    job: JobId,
+    rows: Box<dyn Rows>,
+    cursor: Cursor,
+    attempt: Option<u32>,
+    /// Its end was given.
+    is_over: bool,
+}
+
+/// Since when nobody tells of a job.
+#[derive(Default)]
+struct Silence(Option<Instant>);
+
+impl Silence {
+    /// `None`: there is no answer yet. A leader that is new, or slow, may not know the job for a moment.
+    fn bear<T>(&mut self, answer: Result<T, RestError>) -> Result<Option<T>, RestError> {
+        match answer {
+            Err(error)
+                if [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND].contains(&error.status) =>
+            {
+                if self.0.get_or_insert_with(Instant::now).elapsed() < PATIENCE {
+                    Ok(None)
+                } else {
+                    Err(error)
+                }
+            }
+            answer => {
+                self.0 = None;
+                answer.map(Some)
+            }
+        }
+    }
+}
+
+pub(super) struct Operation {
+    state: State,
+    silence: Silence,
+}
+
+impl Operation {
+    fn new(state: State) -> Self {
+        Self { state, silence: Silence::default() }
+    }
+
+    pub(super) fn done(table: Table) -> Self {
+        Self::new(State::Done(table))
+    }
+
+    pub(super) fn failed(error: RestError) -> Self {
+        Self::new(State::Failed(error.status, error.message))
+    }
+
+    pub(super) fn awaits(job: JobId, what: Awaited) -> Self {
+        Self::new(State::Awaits(job, what))
+    }
+
+    pub(super) fn query(job: JobId, rows: Box<dyn Rows>, limit: Option<u64>) -> Self {
+        Self::new(State::Query(Query {
+            job,
+            rows,
+            cursor: Cursor::new(limit),
+            attempt: None,
+            is_over: false,
+        }))
+    }
+
+    /// As in Flink, a query is FINISHED as soon as its rows can be asked for.
+    pub(super) fn status(&self) -> &'static str {
+        match self.state {
+            State::Done(_) | State::Query(_) => "FINISHED",
+            State::Awaits(..) => "RUNNING",
+            State::Failed(..) => "ERROR",
+            State::Canceled => "CANCELED",
+        }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        !matches!(self.state, State::Awaits(..) | State::Query(Query { is_over: false, .. }))
+    }
+
+    /// Of what it keeps for its client.
+    pub(super) fn bytes(&self) -> usize {
+        match &self.state {
+            State::Done(table) => table.bytes(),
+            State::Failed(_, message) => message.len(),
+            _ => 0,
+        }
+    }
+
+    /// Ends its query, or the job that it waits for. What is done stays so.
+    pub(super) fn cancel(&mut self, handle: &JobManagerHandle) -> Result<(), RestError> {
+        if let State::Query(Query { job, is_over: false, .. }) | State::Awaits(job, Awaited::Finish) =
+            self.state
+        {
+            cancel(handle, job)?;
+            self.state = State::Canceled;
+        }
+        Ok(())
+    }
+
+    /// Nobody will ask for it again.
+    pub(super) fn close(&mut self, handle: &JobManagerHandle) {
+        if let State::Query(query) = &mut self.state {
+            query.end(handle);
+        }
+    }
+
+    /// Looks whether what it waits for has happened.
+    pub(super) fn follow(&mut self, jobs: &dyn Jobs) {
+        let State::Awaits(job, what) = &self.state else { return };
+        match self.silence.bear(awaited(jobs, *job, what)) {
+            Ok(Some(Some(table))) => self.state = State::Done(table),
+            Ok(_) => {}
+            Err(error) => *self = Self::failed(error),
+        }
+    }
+
+    pub(super) fn page(&mut self, jobs: &dyn Jobs, asked: &Asked<'_>) -> Result<Reply, RestError> {
+        self.follow(jobs);
+        let query = match &mut self.state {
+            State::Done(table) => return table.page(asked),
+            State::Awaits(..) => return Ok(Reply::Later(PAUSE.1, Box::new(asked.not_ready()))),
+            State::Failed(status, message) => return Err(RestError::new(*status, message.clone())),
+            State::Canceled => {
+                return Err(RestError::new(StatusCode::CONFLICT, "The operation was cancelled."));
+            }
+            State::Query(query) => query,
+        };
+        let (from, most) = match query.cursor.page(asked.token).map_err(RestError::bad_request)? {
+            Page::Next { from, most } => (from, most),
+            Page::Again(given) => {
+                let mut batches = Vec::new();
+                if given.batches > 0 {
+                    batches = jobs.fetch(query.job, query.attempt, given.from)?.batches;
+                }
+                let gone =
+                    || RestError::new(StatusCode::CONFLICT, "The rows of this page are not kept any more.");
+                let (reply, _) =
+                    query.write(batches.get(..given.batches).ok_or_else(gone)?, given.rows, asked)?;
+                return Ok(reply);
+            }
+            Page::End => return Ok(query.finish(jobs, asked)),
+        };
+        let fetched = self.silence.bear(jobs.fetch(query.job, query.attempt, from));
+        let (batches, has_end) = match fetched.and_then(|fetched| query.take(fetched)) {
+            Ok(taken) => taken,
+            Err(error) => {
+                query.end(jobs.handle());
+                self.state = State::Failed(error.status, error.message.clone());
+                return Err(error);
+            }
+        };
+        // If they cannot be written in this format, they may be asked for in the other.
+        let (reply, rows) = query.write(&batches, most, asked)?;
+        query.cursor.gave(batches.len(), rows, has_end);
+        Ok(match query.cursor.empty_pages() {
+            0 => reply,
+            pages => Reply::Later(PAUSE.0.saturating_mul(pages).min(PAUSE.1), Box::new(reply)),
+        })
+    }
+}
+
+impl Query {
+    fn head(&self) -> Head<'_> {
+        Head { columns: self.rows.columns(), job: Some(self.job), is_query: true, has_content: true }
+    }
+
+    /// The batches of an answer and whether the end follows them, or why no more will come.
+    fn take(&mut self, fetched: Option<Fetched>) -> Result<(Vec<Vec<u8>>, bool), RestError> {
+        let Some(Fetched { state, attempt, batches, has_end, error }) = fetched else {
+            return Ok((Vec::new(), false));
+        };
+        self.attempt = attempt;
+        let message = match state {
+            JobState::Failed => format!("The query failed: {}", error.unwrap_or_default()),
+            JobState::Canceled | JobState::Finished => format!(
+                "The query was ended before all its rows were fetched: somebody has cancelled job {}, or none were asked for within \
+                 client.heartbeat.timeout.",
+                self.job
+            ),
+            _ => return Ok((batches, has_end)),
+        };
+        Err(RestError::new(StatusCode::CONFLICT, message))
+    }
+
+    fn write(&self, batches: &[Vec<u8>], most: u64, asked: &Asked<'_>) -> Result<(Reply, u64), RestError> {
+        let mut rows = Vec::new();
+        let count =
+            self.rows.write(batches, most, asked.format, &mut rows).map_err(RestError::bad_request)?;
+        Ok((asked.page(&self.head(), Some(&rows)), count))
+    }
+
+    /// The client has all rows. The job finishes when it hears of that; one whose input goes on, or that cannot be told, is cancelled.
+    fn finish(&mut self, jobs: &dyn Jobs, asked: &Asked<'_>) -> Reply {
+        let behind = self.cursor.behind_end().filter(|_| !self.is_over);
+        self.is_over |= behind.is_some_and(|from| jobs.fetch(self.job, self.attempt, from).is_ok());
+        self.end(jobs.handle());
+        asked.page(&self.head(), None)
+    }
+
+    fn end(&mut self, handle: &JobManagerHandle) {
+        if !std::mem::replace(&mut self.is_over, true)
+            && let Err(error) = cancel(handle, self.job)
+        {
+            tracing::warn!("job {} runs until the cluster misses its client: {}", self.job, error.message);
+        }
+    }
+}
+
+/// Lets a job end, if it has not.
+pub(super) fn cancel(handle: &JobManagerHandle, job: JobId) -> Result<(), RestError> {
+    match handle.cancel(job) {
+        Err(Error::Coordination(Coordination::JobEnded { .. } | Coordination::NoJob { .. })) => Ok(()),
+        cancelled => Ok(cancelled?),
+    }
+}
+
+/// The result of a statement that waits for a job; `None`: it goes on waiting.
+fn awaited(jobs: &dyn Jobs, job: JobId, what: &Awaited) -> Result<Option<Table>, RestError> {
+    let view = jobs
+        .handle()
+        .job(job)?
+        .ok_or_else(|| RestError::not_found(format!("Job {job} is not known any more.")))?;
+    let failed = |message| Err(RestError::new(StatusCode::CONFLICT, message));
+    match (what, view.state) {
+        (Awaited::Savepoint(trigger), state) => match jobs.savepoint(job, trigger) {
+            Err(error) if error.status == StatusCode::NOT_FOUND => failed(format!(
+                "The leader has changed, and nobody knows whether the savepoint was taken: job {job} is {state}. Look at its events."
+            )),
+            // A job that goes on from it must not find this one running.
+            path => {
+                Ok(path?.filter(|_| state.is_terminal()).map(|path| Table::value("savepoint path", path)))
+            }
+        },
+        (Awaited::End, state) => Ok(state.is_terminal().then(Table::ok)),
+        (Awaited::Finish, JobState::Finished) => Ok(Some(Table::job(job))),
+        (Awaited::Finish, JobState::Failed) => {
+            failed(format!("Job {job} failed: {}", view.error.unwrap_or_default()))
+        }
+        (Awaited::Finish, JobState::Canceled) => failed(format!("Job {job} was cancelled.")),
+        (Awaited::Finish, _) => Ok(None),
+    }
+}

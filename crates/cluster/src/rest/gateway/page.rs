@@ -1,0 +1,135 @@
+//! A page of a result as Flink writes it, and the small tables of statements that are no queries: pure.
+
+use axum::body::Body;
+use serde_json::{Value, json};
+
+use super::super::reply::{JSON, Reply, RestError};
+use crate::console::{Row, RowFormat};
+use crate::job_id::JobId;
+
+/// Which page a request is for.
+pub(super) struct Asked<'a> {
+    /// It ends with the token.
+    pub(super) path: &'a str,
+    pub(super) token: u64,
+    pub(super) format: RowFormat,
+}
+
+/// What all pages of a result have in common.
+pub(super) struct Head<'a> {
+    pub(super) columns: &'a Value,
+    pub(super) job: Option<JobId>,
+    pub(super) is_query: bool,
+    /// It says more than that all went well.
+    pub(super) has_content: bool,
+}
+
+impl Asked<'_> {
+    fn uri(&self, token: u64) -> Value {
+        let before = self.path.rsplit_once('/').map_or(self.path, |(before, _)| before);
+        let format = if self.format == RowFormat::Json { "JSON" } else { "PLAIN_TEXT" };
+        format!("{before}/{token}?rowFormat={format}").into()
+    }
+
+    /// It is to be asked for again.
+    pub(super) fn not_ready(&self) -> Reply {
+        json!({ "resultType": "NOT_READY", "nextResultUri": self.uri(self.token) }).into()
+    }
+
+    /// `rows`: an array; `None`: the result has ended.
+    pub(super) fn page(&self, head: &Head<'_>, rows: Option<&[u8]>) -> Reply {
+        let job = head.job.map(|job| format!(r#""jobID":"{job}","#)).unwrap_or_default();
+        let next =
+            rows.map(|_| format!(r#""nextResultUri":{},"#, self.uri(self.token + 1))).unwrap_or_default();
+        let begin = format!(
+            r#"{{"resultType":"{}","isQueryResult":{},{job}"resultKind":"{}",{next}"results":{{"columns":{},"rowFormat":{},"data":"#,
+            if rows.is_some() { "PAYLOAD" } else { "EOS" },
+            head.is_query,
+            if head.has_content { "SUCCESS_WITH_CONTENT" } else { "SUCCESS" },
+            head.columns,
+            json!(self.format),
+        );
+        Reply::Text(JSON, Body::from([begin.as_bytes(), rows.unwrap_or(b"[]"), b"}}"].concat()))
+    }
+}
+
+/// What the texts of a column stand for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Text,
+    Boolean,
+    /// In UTC, with a blank between date and time.
+    Instant,
+}
+
+/// Rows that are known at once: they are one page.
+pub(super) struct Table {
+    columns: Vec<(String, Kind)>,
+    rows: Vec<Row>,
+    job: Option<JobId>,
+    has_content: bool,
+}
+
+impl Table {
+    pub(super) fn of_kinds(columns: &[(&str, Kind)], rows: Vec<Row>) -> Self {
+        let columns = columns.iter().map(|(name, kind)| ((*name).to_owned(), *kind)).collect();
+        Self { columns, rows, job: None, has_content: true }
+    }
+
+    /// That of SHOW or DESCRIBE.
+    pub(super) fn new(names: &[String], rows: Vec<Row>) -> Self {
+        let kind = |name: &str| if matches!(name, "null" | "used") { Kind::Boolean } else { Kind::Text };
+        Self::of_kinds(&names.iter().map(|name| (name.as_str(), kind(name))).collect::<Vec<_>>(), rows)
+    }
+
+    pub(super) fn value(name: &str, text: String) -> Self {
+        Self::of_kinds(&[(name, Kind::Text)], vec![vec![Some(text)]])
+    }
+
+    pub(super) fn ok() -> Self {
+        Self { has_content: false, ..Self::value("result", "OK".into()) }
+    }
+
+    pub(super) fn job(job: JobId) -> Self {
+        Self { job: Some(job), ..Self::value("job id", job.to_string()) }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.rows
+            .iter()
+            .flatten()
+            .map(|text| size_of::<String>() + text.as_ref().map_or(0, String::len))
+            .sum()
+    }
+
+    pub(super) fn page(&self, asked: &Asked<'_>) -> Result<Reply, RestError> {
+        let column = |(name, kind): &(String, Kind)| {
+            let described = match kind {
+                Kind::Text => json!({ "type": "VARCHAR", "nullable": true, "length": i32::MAX }),
+                Kind::Boolean => json!({ "type": "BOOLEAN", "nullable": true }),
+                Kind::Instant => {
+                    json!({ "type": "TIMESTAMP_WITH_LOCAL_TIME_ZONE", "nullable": true, "precision": 3 })
+                }
+            };
+            json!({ "name": name, "logicalType": described, "comment": null })
+        };
+        let columns = self.columns.iter().map(column).collect();
+        let head = Head { columns: &columns, job: self.job, is_query: false, has_content: self.has_content };
+        let value = |(text, (_, kind)): (&Option<String>, &(String, Kind))| match (text, kind, asked.format) {
+            (Some(text), Kind::Boolean, RowFormat::Json) => json!(text == "TRUE"),
+            (Some(text), Kind::Instant, RowFormat::Json) => json!(text.replace(' ', "T") + "Z"),
+            _ => json!(text),
+        };
+        let row = |row: &Row| json!({ "kind": "INSERT", "fields": row.iter().zip(&self.columns).map(value).collect::<Value>() });
+        match asked.token {
+            0 => {
+                Ok(asked
+                    .page(&head, Some(self.rows.iter().map(row).collect::<Value>().to_string().as_bytes())))
+            }
+            1 => Ok(asked.page(&head, None)),
+            token => {
+                Err(RestError::bad_request(format!("There is no page {token}: all rows are on page 0.")))
+            }
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The sessions that are open, and their operations.
+//!
+//! Invariants: a session is its user's; to others it does not exist. What is kept for a client that never closes anything is bounded.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+
+use super::super::options::GatewayLimits;
+use super::super::reply::RestError;
+use super::operation::Operation;
+use crate::console;
+use crate::job_id::JobId;
+use crate::jobmanager::JobManagerHandle;
+use crate::lock::lock;
+
+/// Operations of a session, and bytes of the answers that they keep. For more, the oldest go that are over.
+const MAX_OPERATIONS: usize = 64;
+const MAX_KEPT_BYTES: usize = 1 << 20;
+
+/// What a client has between its requests.
+pub(crate) struct Session {
+    user: Option<String>,
+    pub(super) sql: Mutex<Box<dyn console::Session>>,
+    /// The oldest first.
+    operations: Mutex<VecDeque<Kept>>,
+}
+
+struct Kept {
+    handle: String,
+    operation: Arc<Mutex<Operation>>,
+    bytes: usize,
+    asked: Instant,
+}
+
+/// All of a JobManager, by their handles, each with when it was last asked for.
+pub(crate) struct Sessions {
+    /// What their handles begin with.
+    mark: String,
+    limits: GatewayLimits,
+    open: Mutex<BTreeMap<String, (Arc<Session>, Instant)>>,
+}
+
+/// A UUID, as clients take handles to be.
+fn new_handle() -> String {
+    let digits = JobId::random().to_string();
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-")
+}
+
+/// What the handles of a JobManager's sessions begin with: by that others know whose a session is.
+pub(crate) fn mark(job_manager: &str) -> String {
+    format!("{:08x}", xxhash_rust::xxh3::xxh3_64(job_manager.as_bytes()) >> 32)
+}
+
+impl Sessions {
+    pub(crate) fn new(job_manager: &str, limits: GatewayLimits) -> Self {
+        Self { mark: mark(job_manager), limits, open: Mutex::default() }
+    }
+
+    pub(super) fn open(
+        &self,
+        user: Option<String>,
+        sql: Box<dyn console::Session>,
+        now: Instant,
+    ) -> Result<String, RestError> {
+        let mut open = lock(&self.open);
+        if open.len() >= self.limits.sessions {
+            let message = format!(
+                "{} sessions are open, which is the limit: close one, wait until one has been idle for sql-gateway.session.idle-timeout, or \
+                 raise sql-gateway.session.max-num.",
+                open.len()
+            );
+            return Err(RestError::new(StatusCode::TOO_MANY_REQUESTS, message));
+        }
+        let (handle, session) = (
+            self.mark.clone() + &new_handle()[self.mark.len()..],
+            Session { user, sql: Mutex::new(sql), operations: Mutex::default() },
+        );
+        open.insert(handle.clone(), (Arc::new(session), now));
+        Ok(handle)
+    }
+
+    /// The one that somebody asks for, which is not idle then.
+    pub(super) fn of(&self, handle: &str, user: Option<&str>) -> Result<Arc<Session>, RestError> {
+        let mut open = lock(&self.open);
+        let Some((session, asked)) =
+            open.get_mut(handle).filter(|(session, _)| session.user.as_deref() == user)
+        else {
+            return Err(RestError::not_found(format!(
+                "Session '{handle}' does not exist. It was closed or idle for too long, or its JobManager is gone: \
+                 open a new one. Tables that are not temporary, and jobs that write, are still there."
+            )));
+        };
+        *asked = Instant::now();
+        Ok(session.clone())
+    }
+
+    pub(super) fn remove(&self, handle: &str) {
+        lock(&self.open).remove(handle);
+    }
+
+    /// Takes out those that nobody has asked for in too long a time.
+    pub(crate) fn take_idle(&self, now: Instant) -> Vec<Arc<Session>> {
+        let mut idle = Vec::new();
+        lock(&self.open).retain(|_, (session, asked)| {
+            let is_idle = self.is_idle(now.saturating_duration_since(*asked));
+            idle.extend(is_idle.then(|| session.clone()));
+            !is_idle
+        });
+        idle
+    }
+
+    fn is_idle(&self, unasked: Duration) -> bool {
+        !self.limits.idleness.is_zero() && unasked > self.limits.idleness
+    }
+
+    /// Sees to it that a session can have one more operation.
+    pub(super) fn make_room(&self, handle: &JobManagerHandle, session: &Session) -> Result<(), RestError> {
+        loop {
+            let mut operations = lock(&session.operations);
+            let is_full = operations.len() >= MAX_OPERATIONS;
+            if !is_full && operations.iter().map(|kept| kept.bytes).sum::<usize>() <= MAX_KEPT_BYTES {
+                return Ok(());
+            }
+            // One that is locked is being asked for.
+            let is_over = |kept: &Kept| kept.operation.try_lock().is_ok_and(|operation| operation.is_over());
+            let oldest =
+                operations.iter().position(|kept| is_over(kept) || self.is_idle(kept.asked.elapsed()));
+            let oldest = oldest.and_then(|at| operations.remove(at));
+            drop(operations);
+            match oldest {
+                Some(kept) => lock(&kept.operation).close(handle),
+                None if is_full => {
+                    let message = format!(
+                        "{MAX_OPERATIONS} operations of this session are under way, which is the limit: read one to its end, or close it."
+                    );
+                    return Err(RestError::new(StatusCode::TOO_MANY_REQUESTS, message));
+                }
+                None => return Ok(()),
+            }
+        }
+    }
+}
+
+impl Session {
+    /// Takes an operation, and gives its handle.
+    pub(super) fn keep(&self, operation: Operation) -> String {
+        let (handle, bytes) = (new_handle(), operation.bytes());
+        let operation = Arc::new(Mutex::new(operation));
+        lock(&self.operations).push_back(Kept {
+            handle: handle.clone(),
+            operation,
+            bytes,
+            asked: Instant::now(),
+        });
+        handle
+    }
+
+    /// The operation that somebody asks for.
+    pub(super) fn operation(&self, handle: &str) -> Result<Arc<Mutex<Operation>>, RestError> {
+        let mut operations = lock(&self.operations);
+        let Some(kept) = operations.iter_mut().find(|kept| kept.handle == handle) else {
+            return Err(RestError::not_found(format!(
+                "Operation '{handle}' does not exist. It was closed, or was over and has made room for later ones."
+            )));
+        };
+        kept.asked = Instant::now();
+        Ok(kept.operation.clone())
+    }
+
+    /// The same, which is none of the session's any more.
+    pub(super) fn take_operation(&self, handle: &str) -> Result<Arc<Mutex<Operation>>, RestError> {
+        let operation = self.operation(handle)?;
+        lock(&self.operations).retain(|kept| kept.handle != handle);
+        Ok(operation)
+    }
+}
+
+/// Closes all operations of a session that is gone.
+pub(crate) fn end(handle: &JobManagerHandle, session: &Session) {
+    let operations = std::mem::take(&mut *lock(&session.operations));
+    operations.iter().for_each(|kept| lock(&kept.operation).close(handle));
+}

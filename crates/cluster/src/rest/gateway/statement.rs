@@ -1,0 +1,133 @@
+//! What is done for a statement: it is planned, the catalog is changed, and its job is submitted or ended.
+//!
+//! All of that goes through ZooKeeper, so that it needs no leader. Only a savepoint is the leader's to take.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use streamkeeper_coordination::catalog::Change;
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_files::path::uri;
+
+use super::super::api::{Api, Call, RestError};
+use super::leader;
+use super::operation::{Awaited, Operation, cancel};
+use super::page::{Kind, Table};
+use crate::console::{Outcome, Session, Settings, StatementError};
+use crate::job_id::JobId;
+use crate::journal::{self, Note};
+use crate::sealed;
+
+/// How long it is waited until a job that was submitted is among those that are shown, and between two looks.
+const SHOWN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(2));
+
+pub(super) fn plan(
+    api: &Api,
+    session: &mut dyn Session,
+    text: &str,
+    settings: &Settings,
+) -> Result<(Outcome, Vec<Change>), RestError> {
+    let refused = |StatementError { message, place, is_unfinished }| {
+        let place =
+            place.map(|(line, column)| format!("At line {line}, column {column}: ")).unwrap_or_default();
+        // By these words Flink's SQL client knows that it has to read more lines.
+        let more = if is_unfinished { " (Encountered \"<EOF>\")" } else { "" };
+        RestError::bad_request(format!("{place}{message}{more}"))
+    };
+    session.execute(text, settings, &*api.handle.catalog()?).map_err(refused)
+}
+
+pub(super) fn carry_out(
+    api: &Api,
+    call: &Call,
+    outcome: Outcome,
+    mut changes: Vec<Change>,
+) -> Result<Operation, RestError> {
+    if !matches!(outcome, Outcome::Job { .. }) {
+        change_catalog(api, call, &mut changes)?;
+    }
+    Ok(match outcome {
+        Outcome::Done => Operation::done(Table::ok()),
+        Outcome::Table(names, rows) => Operation::done(Table::new(&names, rows)),
+        Outcome::Text(text) => Operation::done(Table::value("result", text)),
+        Outcome::Jobs => Operation::done(jobs(api)?),
+        Outcome::Query { spec, rows, limit } => Operation::query(submit(api, call, spec)?, rows, limit),
+        Outcome::Job { spec, is_awaited } => {
+            let job = submit(api, call, spec)?;
+            // A job that is refused leaves no table, and a table that is refused no job.
+            if let Err(error) = change_catalog(api, call, &mut changes) {
+                cancel(&api.handle, job)?;
+                return Err(error);
+            }
+            await_shown(api, job);
+            if is_awaited {
+                Operation::awaits(job, Awaited::Finish)
+            } else {
+                Operation::done(Table::job(job))
+            }
+        }
+        Outcome::Cancel(job) => {
+            let job: JobId = job.parse().map_err(RestError::bad_request)?;
+            api.handle.cancel(job)?;
+            note(api, call, "cancel", job);
+            Operation::awaits(job, Awaited::End)
+        }
+        Outcome::Stop { job, directory, drain } => {
+            let job: JobId = job.parse().map_err(RestError::bad_request)?;
+            let directory = directory.map_or(Value::Null, |path| uri(&path.to_string_lossy()).into());
+            let trigger =
+                leader::stop(api, call, job, json!({ "targetDirectory": directory, "drain": drain }))?;
+            note(api, call, "stop", job);
+            Operation::awaits(job, Awaited::Savepoint(trigger))
+        }
+    })
+}
+
+fn change_catalog(api: &Api, call: &Call, changes: &mut [Change]) -> Result<(), RestError> {
+    if !changes.is_empty() {
+        sealed::seal_changes(changes);
+        api.handle.change_catalog(changes)?;
+        note(api, call, "catalog change", "");
+    }
+    Ok(())
+}
+
+/// Writes down who has asked for it, as for other requests.
+fn note(api: &Api, call: &Call, what: &str, job: impl std::fmt::Display) {
+    let note = Note::new(journal::Kind::Request).actor(format!("client {}", call.client));
+    api.handle.journal().record(note.job(job).subject(what).reason("in a session of the SQL Gateway"));
+}
+
+fn submit(api: &Api, call: &Call, spec: JobSpec) -> Result<JobId, RestError> {
+    let job = JobId::random();
+    api.handle.submit(job, spec)?;
+    note(api, call, "submit", job);
+    Ok(job)
+}
+
+/// The next statement may be `SHOW JOBS`. The job is submitted, however this ends.
+fn await_shown(api: &Api, job: JobId) {
+    let began = Instant::now();
+    while api.handle.job(job).is_ok_and(|job| job.is_none_or(|job| job.submitted_ms == 0))
+        && began.elapsed() < SHOWN.0
+    {
+        std::thread::sleep(SHOWN.1);
+    }
+}
+
+fn jobs(api: &Api) -> Result<Table, RestError> {
+    let mut jobs = api.handle.view()?.jobs;
+    jobs.sort_by_key(|job| job.submitted_ms);
+    let rows = jobs.into_iter().map(|job| {
+        let start = i64::try_from(job.submitted_ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
+        let start = start.map(|start| start.format("%Y-%m-%d %H:%M:%S%.3f").to_string());
+        vec![Some(job.id), Some(job.name), Some(job.state.to_string()), start]
+    });
+    let columns = [
+        ("job id", Kind::Text),
+        ("job name", Kind::Text),
+        ("status", Kind::Text),
+        ("start time", Kind::Instant),
+    ];
+    Ok(Table::of_kinds(&columns, rows.collect()))
+}

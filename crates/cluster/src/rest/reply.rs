@@ -1,0 +1,119 @@
+//! An answer and an error, as the functions that answer give them.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+use streamkeeper_dataflow::config::secret::hidden;
+
+use crate::error::Error;
+
+/// `Content-Type` of every answer but the page, as Flink writes it.
+pub(super) const JSON: &str = "application/json; charset=UTF-8";
+
+/// Of the web page nothing but its own files is run or shown, and nobody else's page holds it.
+const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; \
+                                 base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
+
+/// An answer.
+pub(super) enum Reply {
+    Json(StatusCode, Value),
+    /// A text of this type.
+    Text(&'static str, Body),
+    /// A file of the web page, and its type.
+    File(&'static str, &'static str),
+    /// One that is sent after a pause, in which no thread waits.
+    Later(Duration, Box<Reply>),
+}
+
+impl From<Value> for Reply {
+    fn from(value: Value) -> Self {
+        Self::Json(StatusCode::OK, value)
+    }
+}
+
+impl IntoResponse for Reply {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Json(status, value) => {
+                (status, [(header::CONTENT_TYPE, JSON)], value.to_string()).into_response()
+            }
+            Self::Text(kind, body) => ([(header::CONTENT_TYPE, kind)], body).into_response(),
+            Self::Later(_, reply) => reply.into_response(),
+            Self::File(kind, text) => {
+                let headers = [
+                    (header::CONTENT_TYPE, kind),
+                    (header::CONTENT_SECURITY_POLICY, PAGE_POLICY),
+                    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+                    // Another build has another page.
+                    (header::CACHE_CONTROL, "no-cache"),
+                ];
+                (headers, text).into_response()
+            }
+        }
+    }
+}
+
+/// Why there is no answer.
+#[derive(Debug)]
+pub(super) struct RestError {
+    pub(super) status: StatusCode,
+    pub(super) message: String,
+}
+
+impl RestError {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: hidden(&message.into()).into_owned() }
+    }
+
+    pub(super) fn not_found(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, message)
+    }
+
+    pub(super) fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+}
+
+impl From<Error> for RestError {
+    fn from(error: Error) -> Self {
+        use streamkeeper_coordination::Error as Coordination;
+        let status = match &error {
+            Error::InvalidJob { .. }
+            | Error::InvalidObject { .. }
+            | Error::Coordination(Coordination::InvalidName { .. })
+            | Error::Coordination(Coordination::InvalidDocument { .. }) => StatusCode::BAD_REQUEST,
+            Error::Coordination(Coordination::NoJob { .. } | Coordination::NotFound(_)) => {
+                StatusCode::NOT_FOUND
+            }
+            Error::Coordination(
+                Coordination::JobExists { .. }
+                | Coordination::JobEnded { .. }
+                | Coordination::ObjectExists { .. }
+                | Coordination::TooMany { .. }
+                | Coordination::Changed { .. }
+                | Coordination::Conflict { .. }
+                | Coordination::Contended { .. },
+            ) => StatusCode::CONFLICT,
+            // It would be refused again: nobody is to wait for it.
+            Error::Coordination(Coordination::ZooKeeper(error))
+                if error.is_refusal() && !error.is_transient() =>
+            {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+            Error::Coordination(_) | Error::Stopped(_) | Error::CatalogUnknown => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
+impl IntoResponse for RestError {
+    fn into_response(self) -> Response {
+        Reply::Json(self.status, json!({ "errors": [self.message] })).into_response()
+    }
+}

@@ -1,0 +1,165 @@
+//! The rows of a query as Flink's SQL Gateway writes them, and their types as it describes them: pure.
+
+use arrow::array::{Array, ArrayData, ArrayRef, AsArray, RecordBatch, make_array};
+use arrow::buffer::Buffer;
+use arrow::datatypes::{DataType as ArrowType, Int8Type, TimeUnit};
+use arrow::error::ArrowError;
+use serde_json::{Value, json};
+use streamkeeper_cluster::console::{RowFormat, Rows};
+use streamkeeper_connectors::encode::JsonValues;
+use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_sql::expr::shown;
+use streamkeeper_sql::zone::Zone;
+
+/// How a row of each kind begins, in the order of their numbers.
+const BEGINNINGS: [&str; 4] = [
+    r#"{"kind":"INSERT","fields":"#,
+    r#"{"kind":"UPDATE_BEFORE","fields":"#,
+    r#"{"kind":"UPDATE_AFTER","fields":"#,
+    r#"{"kind":"DELETE","fields":"#,
+];
+
+/// Writes those of one query.
+pub(super) struct GatewayRows {
+    columns: Vec<Field>,
+    described: Value,
+    /// Texts show instants in the zone of their statement. JSON has what the clocks of the session's zone show, with a `Z`: so clients expect it.
+    of_statement: Zone,
+    of_session: Zone,
+}
+
+impl GatewayRows {
+    pub(super) fn new(columns: Vec<Field>, of_statement: Zone, of_session: Zone) -> Self {
+        let column = |column: &Field| json!({ "name": column.name, "logicalType": described(&column.data_type), "comment": null });
+        Self { described: columns.iter().map(column).collect(), columns, of_statement, of_session }
+    }
+
+    /// Appends each row with a comma behind it.
+    fn batch(
+        &self,
+        batch: &RecordBatch,
+        format: RowFormat,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Box<dyn std::error::Error>> {
+        let (arrays, kinds) =
+            batch.columns().split_at_checked(self.columns.len()).ok_or("a batch lacks columns")?;
+        let kinds = kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let local = arrays.iter().map(|array| in_zone(array.to_data(), self.of_session).map(make_array));
+        let local: Vec<ArrayRef> =
+            if format == RowFormat::Json { local.collect::<Result<_, _>>()? } else { Vec::new() };
+        let (values, mut texts) = (JsonValues::new(&local)?, Vec::new());
+        for row in 0..batch.num_rows() {
+            let beginning = BEGINNINGS.get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
+            out.extend_from_slice(beginning.ok_or("a row is of no kind")?.as_bytes());
+            if format == RowFormat::Json {
+                values.write(row, out)?;
+            } else {
+                let cells = arrays.iter().zip(&self.columns);
+                texts.clear();
+                texts.extend(
+                    cells.map(|(array, column)| shown(array, &column.data_type, row, self.of_statement)),
+                );
+                serde_json::to_writer(&mut *out, &texts)?;
+            }
+            out.extend_from_slice(b"},");
+        }
+        Ok(())
+    }
+}
+
+impl Rows for GatewayRows {
+    fn columns(&self) -> &Value {
+        &self.described
+    }
+
+    fn write(
+        &self,
+        batches: &[Vec<u8>],
+        most: u64,
+        format: RowFormat,
+        out: &mut Vec<u8>,
+    ) -> Result<u64, String> {
+        if format == RowFormat::Json {
+            // Clients know Flink's first words.
+            JsonValues::check(&self.columns)
+                .map_err(|e| format!("Could not map response to JSON: {e}. Ask for rowFormat=PLAIN_TEXT."))?;
+        }
+        let mut left = most;
+        out.push(b'[');
+        for batch in batches {
+            let batch = <RecordBatch as Batch>::decode(batch).map_err(|error| error.to_string())?;
+            let rows = batch.num_rows().min(usize::try_from(left).unwrap_or(usize::MAX));
+            self.batch(&batch.slice(0, rows), format, out).map_err(|error| error.to_string())?;
+            left -= rows as u64;
+        }
+        out.pop_if(|last| *last == b',');
+        out.push(b']');
+        Ok(most - left)
+    }
+}
+
+/// The same values with each instant moved to what the clocks of a zone show then.
+fn in_zone(data: ArrayData, zone: Zone) -> Result<ArrayData, ArrowError> {
+    if let ArrowType::Timestamp(unit, Some(_)) = data.data_type() {
+        let per_ms = match unit {
+            TimeUnit::Second | TimeUnit::Millisecond => 1,
+            TimeUnit::Microsecond => 1_000,
+            TimeUnit::Nanosecond => 1_000_000,
+        };
+        let offset = zone.offsets();
+        let instants = data.buffer::<i64>(0).iter().take(data.len());
+        let local: Buffer =
+            instants.map(|at| at.saturating_add(offset(at.div_euclid(per_ms)) * per_ms)).collect();
+        return data.into_builder().offset(0).buffers(vec![local]).build();
+    }
+    if data.child_data().is_empty() {
+        return Ok(data);
+    }
+    let children =
+        data.child_data().iter().map(|child| in_zone(child.clone(), zone)).collect::<Result<_, _>>()?;
+    data.into_builder().child_data(children).build()
+}
+
+/// What clients of Flink have no type for is described as what it is written as.
+fn described(data_type: &DataType) -> Value {
+    use TypeKind as T;
+    let length = |length: &u32| json!({ "length": (*length).min(i32::MAX.unsigned_abs()) });
+    let precision = |precision: &u8| json!({ "precision": precision });
+    let (name, mut more) = match &data_type.kind {
+        T::Char(most) => ("CHAR", length(most)),
+        T::Varchar(most) => ("VARCHAR", length(most)),
+        T::Variant => ("VARCHAR", length(&u32::MAX)),
+        T::Binary(most) => ("BINARY", length(most)),
+        T::Varbinary(most) => ("VARBINARY", length(most)),
+        T::Bitmap => ("VARBINARY", length(&u32::MAX)),
+        T::Boolean => ("BOOLEAN", json!({})),
+        T::TinyInt => ("TINYINT", json!({})),
+        T::SmallInt => ("SMALLINT", json!({})),
+        T::Int => ("INTEGER", json!({})),
+        T::BigInt => ("BIGINT", json!({})),
+        T::Float => ("FLOAT", json!({})),
+        T::Double => ("DOUBLE", json!({})),
+        T::Decimal { precision, scale } => ("DECIMAL", json!({ "precision": precision, "scale": scale })),
+        T::Date => ("DATE", json!({})),
+        T::Time(digits) => ("TIME_WITHOUT_TIME_ZONE", precision(digits)),
+        T::Timestamp(digits) => ("TIMESTAMP_WITHOUT_TIME_ZONE", precision(digits)),
+        T::TimestampLtz(digits) => ("TIMESTAMP_WITH_LOCAL_TIME_ZONE", precision(digits)),
+        T::IntervalYearMonth => ("INTERVAL_YEAR_MONTH", json!({ "precision": 2, "resolution": "MONTH" })),
+        T::IntervalDayTime => {
+            ("INTERVAL_DAY_TIME", json!({ "precision": 2, "fractionalPrecision": 3, "resolution": "SECOND" }))
+        }
+        T::Array(element) => ("ARRAY", json!({ "elementType": described(element) })),
+        T::Multiset(element) => ("MULTISET", json!({ "elementType": described(element) })),
+        T::Map(key, value) => ("MAP", json!({ "keyType": described(key), "valueType": described(value) })),
+        T::Row(fields) => {
+            let field =
+                |field: &Field| json!({ "name": field.name, "fieldType": described(&field.data_type) });
+            ("ROW", json!({ "fields": fields.iter().map(field).collect::<Value>() }))
+        }
+        T::Null => ("NULL", json!({})),
+    };
+    more["type"] = name.into();
+    more["nullable"] = data_type.nullable.into();
+    more
+}
