@@ -16,6 +16,7 @@ use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 use streamkeeper_net::blocking::begin;
 
 use crate::credentials::{self, Source};
+use crate::logins;
 use crate::path::parse;
 use crate::refusals::said;
 use crate::requests::{Connector, Signer};
@@ -55,13 +56,14 @@ pub(crate) fn bucket(path: &Path) -> io::Result<(Arc<AmazonS3>, Key)> {
     if let Some(known) = buckets.get(name) {
         return Ok((known.clone(), key));
     }
-    let settings = settings::current();
+    let (whole, (own, name)) = (name, logins::of(name));
+    let settings = own.map_or_else(settings::current, |own| Arc::new(settings::current().with(name, own)));
     for (setting, why) in settings.idle(name) {
         tracing::warn!("s3.{setting} changes nothing for bucket `{name}`: {why}");
     }
     let made = builder(name, &settings, &environment).and_then(build);
     let made = Arc::new(made.map_err(|e| io::Error::new(e.kind(), format!("bucket `{name}`: {e}")))?);
-    buckets.insert(name.to_owned(), made.clone());
+    buckets.insert(whole.to_owned(), made.clone());
     Ok((made, key))
 }
 

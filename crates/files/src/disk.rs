@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use futures_util::TryStreamExt;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 
 use crate::bucket::{bucket, wait};
 use crate::path::{beside, is_remote};
@@ -125,8 +125,20 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
 /// # Errors
 /// When it is refused.
 pub fn write_remote(path: &Path, text: String) -> io::Result<()> {
+    write_object(path, text.into_bytes(), true).map(drop)
+}
+
+/// The same of any bytes. Unless it `replaces` one that is there, it gives false then; also where that is its own, whose answer was lost.
+///
+/// # Errors
+/// When it is refused.
+pub fn write_object(path: &Path, bytes: Vec<u8>, replaces: bool) -> io::Result<bool> {
     let (store, key) = bucket(path)?;
-    wait(async move { store.put(&key, text.into_bytes().into()).await }).map(drop)
+    let mode = if replaces { PutMode::Overwrite } else { PutMode::Create };
+    match wait(async move { store.put_opts(&key, bytes.into(), mode.into()).await }) {
+        Err(error) if !replaces && error.kind() == ErrorKind::AlreadyExists => Ok(false),
+        written => written.map(|_| true),
+    }
 }
 
 /// Removes a file. S3 does not tell whether there was one.

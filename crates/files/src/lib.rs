@@ -3,6 +3,7 @@
 //!
 //! - [`path`]: which paths are S3's, and what they name
 //! - [`settings`]: the configuration of S3, of the process or of one bucket
+//! - [`logins`]: settings that count for some paths alone
 //! - `credentials`: who one is there: by the configuration, the environment, files, or what serves a container
 //! - `bucket`: buckets; `requests`: how they are asked; `refusals`: what passes of what they refuse
 //! - [`disk`]: what there is, reading it, and removing it
@@ -13,6 +14,7 @@
 mod bucket;
 mod credentials;
 pub mod disk;
+pub mod logins;
 #[cfg(test)]
 mod mock;
 pub mod object;

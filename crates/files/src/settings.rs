@@ -144,6 +144,19 @@ impl Settings {
         Self(of_s3.filter(|(_, value)| !value.is_empty()).collect())
     }
 
+    /// The same with some that count first for a bucket. Who has a key is nobody else besides.
+    pub(crate) fn with(&self, bucket: &str, own: BTreeMap<String, String>) -> Self {
+        let mut all = self.0.clone();
+        if own.contains_key("access-key") {
+            let is_of_login = |name: &str| {
+                name.contains("credentials") || name.contains("token") || name.starts_with("auth.")
+            };
+            all.retain(|(_, name), _| !is_of_login(name) && name != "secret-key");
+        }
+        all.extend(own.into_iter().map(|(name, value)| ((Some(bucket.to_owned()), name), value)));
+        Self(all)
+    }
+
     /// What is set for a bucket, or else for all.
     pub(crate) fn get(&self, bucket: &str, name: &str) -> Option<&str> {
         let of = |bucket: Option<&str>| self.0.get(&(bucket.map(str::to_owned), name.to_owned()));

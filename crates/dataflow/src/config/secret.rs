@@ -184,7 +184,7 @@ fn is_secret_parameter(name: &str) -> bool {
 
 /// Whether the value of a key is not to be shown: its name tells, as in Flink.
 pub fn is_secret(key: &str) -> bool {
-    const PARTS: [&str; 10] = [
+    const PARTS: [&str; 11] = [
         "password",
         "secret",
         "fs.azure.account.key",
@@ -195,6 +195,7 @@ pub fn is_secret(key: &str) -> bool {
         "jaas.config",
         "token",
         "credential",
+        "header.authorization",
     ];
     let key = key.to_ascii_lowercase();
     PARTS.iter().any(|part| key.contains(part))

@@ -1,0 +1,53 @@
+//! Settings of S3 that count for some paths alone, as a catalog brings them: such a path is `s3://LOGIN@bucket/key`.
+//!
+//! Invariant: they change nothing for other paths of the same bucket, and a login's name cannot be guessed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// So many are known; one that has given way is known again when a path is asked for.
+const MAX_LOGINS: usize = 1_024;
+
+type Own = BTreeMap<String, String>;
+
+/// By their names, the newest first.
+static LOGINS: Mutex<VecDeque<(String, Own)>> = Mutex::new(VecDeque::new());
+
+fn logins() -> MutexGuard<'static, VecDeque<(String, Own)>> {
+    LOGINS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The path by which an object is reached with settings that count before those of the process. They have the names of
+/// [`KNOWN`](crate::settings::KNOWN). It means nothing to other processes.
+pub fn path(remote: &str, settings: &BTreeMap<String, String>) -> PathBuf {
+    if settings.is_empty() {
+        return remote.into();
+    }
+    let mut logins = logins();
+    let known = logins.iter().position(|(_, known)| known == settings).and_then(|at| logins.remove(at));
+    let login = known
+        .unwrap_or_else(|| (format!("{:016x}", RandomState::new().hash_one(settings)), settings.clone()));
+    let path = remote.replacen("://", &format!("://{}@", login.0), 1);
+    logins.push_front(login);
+    if logins.len() > MAX_LOGINS {
+        logins.pop_back();
+        drop(logins);
+        crate::bucket::forget();
+    }
+    path.into()
+}
+
+/// A text that may quote such paths, with them as people know them.
+pub fn hidden(text: &str) -> String {
+    logins().iter().fold(text.to_owned(), |text, (name, _)| text.replace(&format!("{name}@"), ""))
+}
+
+/// The settings of the login that stands before a bucket's name, if one does, and that name.
+pub(crate) fn of(bucket: &str) -> (Option<Own>, &str) {
+    let known = bucket.split_once('@').and_then(|(login, bucket)| {
+        logins().iter().find(|(name, _)| name == login).map(|(_, settings)| (Some(settings.clone()), bucket))
+    });
+    known.unwrap_or((None, bucket))
+}
