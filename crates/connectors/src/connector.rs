@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::config::secret::declare;
+use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::Sink;
 
 use crate::declared::{Declared, Kind};
@@ -18,8 +19,8 @@ use crate::options::Options;
 use crate::schema::DataType;
 use crate::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::{
-    blackhole, datagen, elasticsearch, faker, filesystem, jdbc, kafka, mysql_cdc, postgres_cdc, print,
-    zookeeper,
+    blackhole, datagen, elasticsearch, faker, filesystem, iceberg, jdbc, kafka, mysql_cdc, postgres_cdc,
+    print, zookeeper,
 };
 
 /// The `WITH` clause of a table.
@@ -67,6 +68,9 @@ pub enum Lookup {
 pub struct SinkConnector {
     /// Makes the sink, and describes it for a person: connector and where it writes to.
     pub create: Create<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>,
+    /// Makes what writes the rows, in all subtasks, where one has to commit for all of them. Then the sink has one subtask, and gets what these
+    /// emit in the place of rows.
+    pub writers: Option<Create<SinkRequest, OperatorFactory<RecordBatch, RecordBatch>>>,
     /// Which changes it takes.
     pub accepts: fn(&TableDescriptor) -> ChangelogSupport,
     /// What a person should know before a new job writes: that there are rows already.
@@ -110,6 +114,7 @@ impl SinkConnector {
     pub const fn new(create: Create<SinkRequest, (Arc<dyn Sink<RecordBatch>>, String)>) -> Self {
         Self {
             create,
+            writers: None,
             accepts: |_| ChangelogSupport::All,
             earlier_output: |_| None,
             keys: by_primary_key,
@@ -134,7 +139,7 @@ pub fn takes_changes_by_format(table: &TableDescriptor) -> ChangelogSupport {
 }
 
 /// Those that every program has, by name.
-pub(crate) const BUILT_IN: [&Connector; 16] = [
+pub(crate) const BUILT_IN: [&Connector; 17] = [
     &blackhole::CONNECTOR,
     &datagen::CONNECTOR,
     &elasticsearch::named("elasticsearch-6"),
@@ -142,6 +147,7 @@ pub(crate) const BUILT_IN: [&Connector; 16] = [
     &elasticsearch::named("elasticsearch-8"),
     &faker::CONNECTOR,
     &filesystem::CONNECTOR,
+    &iceberg::CONNECTOR,
     &jdbc::CONNECTOR,
     &kafka::CONNECTOR,
     &mysql_cdc::CONNECTOR,

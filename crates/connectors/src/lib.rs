@@ -4,9 +4,10 @@
 //! [`table`] is the door for a planner: it makes a source, a sink or something to look up in ([`lookup`]) of a
 //! table's definition. Behind it stand the
 //! connectors, which are in one list ([`connector`]), the formats, and the text forms of values that they share. [`collect`] gives a query's rows to whoever asked for
-//! them, [`encode`] makes text of rows, and [`decode`] rows of text.
+//! them, [`encode`] makes text of rows, and [`decode`] rows of text. [`catalog`] has the catalogs that others keep.
 pub mod bitmap;
 mod blackhole;
+pub mod catalog;
 mod cdc;
 pub mod collect;
 pub mod connector;
@@ -22,6 +23,7 @@ mod faker;
 mod filesystem;
 pub mod filter;
 mod formats;
+mod iceberg;
 pub mod infer;
 mod jdbc;
 pub mod kafka;

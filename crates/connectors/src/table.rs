@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::config::secret;
+use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_dataflow::source::Source;
 
@@ -173,6 +174,8 @@ pub fn needs_update_before(connector: &str) -> bool {
 pub struct SinkTable {
     /// Takes batches of the physical columns, and the row kind where asked for.
     pub sink: Arc<dyn Sink<RecordBatch>>,
+    /// What takes these batches in its place: see [`SinkConnector::writers`].
+    pub writers: Option<OperatorFactory<RecordBatch, RecordBatch>>,
     /// Which changes it takes.
     pub accepts: ChangelogSupport,
     /// For a person: connector and where it writes to.
@@ -282,10 +285,11 @@ pub fn create_sink(table: &TableDescriptor, request: &SinkRequest) -> Result<Sin
         )));
     }
     let options = options(table, connector);
+    let writers = sink.writers.map(|writers| writers(table, request, &options)).transpose()?;
     let (sink, description) = (sink.create)(table, request, &options)?;
     options.finish()?;
     options.warn_of_ignored(Use::Sink);
-    Ok(SinkTable { sink, accepts, description })
+    Ok(SinkTable { sink, writers, accepts, description })
 }
 
 /// Which changes the sink of a table takes.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::parser::{Statement, parse_script};
-use streamkeeper_sql::session::Session;
+use streamkeeper_sql::session::{ExternalChanges, Session};
 use streamkeeper_text::one_line;
 
 use crate::Failure;
@@ -55,6 +55,8 @@ impl SessionFile {
         let name = path.display().to_string();
         let statements =
             parse_script(&text).map_err(|error| Failure::usage(error.render(&text, Some(&name))))?;
+        // A table that was dropped once may be there again.
+        session.set_external_changes(ExternalChanges::Skipped);
         for statement in statements {
             if let Err(error) = session.execute(&statement.node) {
                 let source = one_line(text.get(statement.span).unwrap_or_default()).into_owned();
@@ -62,6 +64,7 @@ impl SessionFile {
                 tracing::warn!("the session has lost what this made: {source}: {}", error.message);
             }
         }
+        session.set_external_changes(ExternalChanges::Made);
         session.take_notes();
         session.take_warnings();
         Ok(Self(path.to_owned()))

@@ -2,6 +2,7 @@
 //!
 //! Rows are read as CSV, so that the decoder of that format does the work.
 //!
+//! - `catalog`: the tables of a server, as a catalog
 //! - `condition`: what the database is told of a query's WHERE
 //! - `database`: a table, and how its rows are read
 //! - `dialect`: what differs between databases; `postgres`, `mysql`
@@ -10,6 +11,7 @@
 //! - `lookup`: asks for the rows of some keys; `postgres_lookup`, `mysql_lookup`: by which query
 //! - `sink`: writes rows, by their keys where there are some
 
+mod catalog;
 mod condition;
 mod database;
 mod dialect;
@@ -31,6 +33,7 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
 
+pub(crate) use self::catalog::open_catalog;
 use self::database::Database;
 pub(crate) use self::database::is_supported;
 use self::parts::Parts;

@@ -231,5 +231,8 @@ fn what_a_sink_takes_is_known_when_the_job_is_planned() {
     assert!(source.contains("can only be used as a sink"), "{source}");
     table.options = [("connector".to_owned(), "pulsar".to_owned())].into();
     let unknown = create_sink(&table, &changes).err().unwrap().to_string();
-    assert!(unknown.contains("'pulsar'") && unknown.contains("filesystem, jdbc, kafka"), "{unknown}");
+    assert!(
+        unknown.contains("'pulsar'") && unknown.contains("filesystem, iceberg, jdbc, kafka"),
+        "{unknown}"
+    );
 }

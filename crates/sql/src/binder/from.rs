@@ -281,7 +281,7 @@ impl Binder<'_> {
             return Ok((plan.clone(), parts));
         }
         let found = match quoted(name) {
-            Some(path) => self.names.find_files(self.database.as_deref(), path, hints, rowtime, span)?,
+            Some(path) => self.names.find_files(self.database.as_ref(), path, hints, rowtime, span)?,
             None => self.find(&parts, hints, span)?,
         };
         match found {

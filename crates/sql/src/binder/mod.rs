@@ -39,6 +39,7 @@ pub use self::from::file_stem;
 pub(crate) use self::from::quoted;
 use self::order::Ordering;
 use self::scope::Scope;
+use crate::catalog::DatabasePath;
 use crate::error::SqlError;
 use crate::expr::watermark::CURRENT_WATERMARK;
 use crate::expr::{EvalContext, ScalarExpr, cast, common_type};
@@ -50,7 +51,7 @@ pub(crate) enum Named {
     /// A table.
     Table(Arc<Table>),
     /// A view: its query and the names of its columns (empty: those of the query).
-    View { path: [String; 3], query: Box<ast::Query>, columns: Vec<String>, database: String },
+    View { path: [String; 3], query: Box<ast::Query>, columns: Vec<String>, database: DatabasePath },
 }
 
 /// Where the binder finds tables and views.
@@ -62,7 +63,7 @@ pub(crate) trait Names {
     /// When there is none.
     fn find(
         &self,
-        database: Option<&str>,
+        database: Option<&DatabasePath>,
         name: &[String],
         hints: &BTreeMap<String, String>,
         span: Span,
@@ -75,7 +76,7 @@ pub(crate) trait Names {
     /// When there is no such file, or its columns cannot be inferred.
     fn find_files(
         &self,
-        database: Option<&str>,
+        database: Option<&DatabasePath>,
         path: &str,
         hints: &BTreeMap<String, String>,
         rowtime: Option<&str>,
@@ -92,7 +93,7 @@ pub(crate) struct Binder<'a> {
     pub(crate) ctx: &'a EvalContext,
     ctes: Vec<(String, Plan)>,
     /// Where a view's unqualified names are looked up.
-    database: Option<String>,
+    database: Option<DatabasePath>,
     depth: usize,
     /// Nobody has bound a query yet: the order of the first one's rows is seen.
     keeps_order: bool,
@@ -106,7 +107,7 @@ impl<'a> Binder<'a> {
     }
 
     fn find(&self, name: &[String], hints: &BTreeMap<String, String>, span: Span) -> Result<Named, SqlError> {
-        self.names.find(self.database.as_deref(), name, hints, span)
+        self.names.find(self.database.as_ref(), name, hints, span)
     }
 
     /// Binds a query.

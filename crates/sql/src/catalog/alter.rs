@@ -15,6 +15,11 @@ impl Catalog {
     /// When the table does not exist, or the change makes it invalid; it is then as before.
     pub fn alter_table(&mut self, name: &ObjectName, if_exists: bool, operation: &AlterTable) -> Result<()> {
         let path = self.path(name)?;
+        if let Some(external) = self.external(&path.catalog).filter(|_| !self.is_temporary(&path))
+            && external.alter_table(self.external_changes, &path, operation, name.span())?
+        {
+            return Ok(());
+        }
         let is_table = matches!(self.object(&path), Some(CatalogObject::Table(_)));
         if !is_table || self.is_temporary(&path) {
             if if_exists {
@@ -47,7 +52,7 @@ impl Catalog {
         schema: Option<Vec<Field>>,
     ) -> Result<()> {
         let path = self.path(name)?;
-        let database = self.current_database().to_string();
+        let database = self.current.clone();
         let is_temporary = self.is_temporary(&path);
         let Some(CatalogObject::View(view)) = self.object_mut(&path) else {
             return Err(SqlError::catalog(format!("view `{path}` does not exist")).at(name.span()));
@@ -74,13 +79,13 @@ impl Catalog {
         let path = self.path(name)?;
         let mut new_path = self.path(new)?;
         if new.0.len() == 1 {
-            new_path.database.clone_from(&path.database);
+            new_path = path.parent().object(new_path.object);
         }
-        if new_path.database != path.database {
+        if new_path.parent() != path.parent() {
             let message = format!("`{path}` cannot move to another database");
             return Err(SqlError::catalog(message).at(new.span()));
         }
-        let Some(database) = self.databases.get_mut(&path.database) else { return Ok(()) };
+        let Some(database) = self.database_mut(&path.parent()) else { return Ok(()) };
         if database.objects.contains_key(&new_path.object) {
             return Err(SqlError::catalog(format!("`{new_path}` already exists")).at(new.span()));
         }

@@ -108,6 +108,12 @@ impl Kept {
         }
     }
 
+    /// Whether it is a view that was made here, and needs a catalog of the session.
+    pub(super) fn needs_session(&self) -> bool {
+        let object = self.defined.get().and_then(|defined| Some(&defined.as_ref().ok()?.object));
+        matches!(object, Some(CatalogObject::View(view)) if view.needs_session)
+    }
+
     /// As it was told, if nobody has changed it since.
     pub(super) fn definition(&self) -> Option<&Definition> {
         self.told.as_ref().map(|told| &told.definition)

@@ -1,17 +1,21 @@
-//! The in-memory catalog: `default_catalog` with its databases, tables and views, and the session's temporary ones.
+//! The catalogs of a session with their databases, tables and views, and its temporary ones.
 //!
-//! - `mod`: databases, names, creating and dropping;
+//! - `mod`: names of tables and views, creating and dropping them;
+//! - `catalogs`, `databases`: what they are in; `external`: catalogs that somebody else keeps;
 //! - `table`: a table and what makes it valid;
 //! - `like`: `CREATE TABLE … LIKE`;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`;
 //! - `show`: `SHOW CREATE …` and `DESCRIBE`, as Flink prints them;
-//! - `permanent`: what a catalog outside of the session keeps; `kept`: one table or view, which is read when it is needed;
+//! - `permanent`: what a cluster keeps of `default_catalog`; `kept`: one table or view, which is read when it is needed;
 //! - `temporary`: what programs register, not statements.
 //!
 //! Invariant: every table in the catalog is valid as far as its declared types tell. The types of computed columns come
 //! from the binder: it takes [`Catalog::resolve_table`], sets them ([`CatalogTable::set_type`]), asks
 //! [`CatalogTable::check_watermark`] and adds the table with [`Catalog::add_table`].
 mod alter;
+mod catalogs;
+mod databases;
+mod external;
 mod kept;
 mod like;
 mod permanent;
@@ -19,13 +23,19 @@ mod show;
 mod table;
 mod temporary;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use sqlparser::ast::{Ident, ObjectName, Query, Spanned as _};
+use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::schema::Field;
 
+pub use self::catalogs::DatabasePath;
+use self::catalogs::Entry;
+pub(crate) use self::catalogs::stand_in;
+pub use self::databases::Database;
+pub use self::external::ExternalChanges;
 pub use self::kept::Definition;
 use self::kept::Kept;
 pub(crate) use self::kept::{Define, Defined};
@@ -36,7 +46,7 @@ pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};
 use crate::error::SqlError;
 use crate::parser::{CreateTable, CreateView, Drop, DropKind};
 
-/// The one catalog.
+/// The catalog that every session has, and begins in.
 pub const DEFAULT_CATALOG: &str = "default_catalog";
 /// The database a session begins in.
 pub const DEFAULT_DATABASE: &str = "default_database";
@@ -83,7 +93,9 @@ pub struct CatalogView {
     /// `COMMENT`.
     pub comment: Option<String>,
     /// The database in which its unqualified names are looked up.
-    pub database: String,
+    pub database: DatabasePath,
+    /// It needs another catalog than `default_catalog`, which other sessions do not have: so no cluster keeps it.
+    pub needs_session: bool,
     /// The resolved columns, once the binder has set them.
     pub schema: Option<Vec<Field>>,
 }
@@ -123,22 +135,13 @@ impl CatalogObject {
     }
 }
 
-/// A database.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Database {
-    /// `COMMENT`.
-    pub comment: Option<String>,
-    /// `WITH`.
-    pub options: Vec<(String, String)>,
-    objects: BTreeMap<String, Kept>,
-}
-
-/// The catalog as one session sees it.
+/// The catalogs as one session sees them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Catalog {
-    databases: BTreeMap<String, Database>,
+    catalogs: BTreeMap<String, Entry>,
     temporary: BTreeMap<ObjectPath, CatalogObject>,
-    current_database: String,
+    current: DatabasePath,
+    external_changes: ExternalChanges,
 }
 
 impl Default for Catalog {
@@ -150,127 +153,51 @@ impl Default for Catalog {
 impl Catalog {
     /// An empty `default_catalog` with an empty `default_database`.
     pub fn new() -> Self {
-        let databases = BTreeMap::from([(DEFAULT_DATABASE.to_string(), Database::default())]);
-        Self { databases, temporary: BTreeMap::new(), current_database: DEFAULT_DATABASE.to_string() }
-    }
-
-    /// The current database.
-    pub fn current_database(&self) -> &str {
-        &self.current_database
-    }
-
-    /// The names of all databases, sorted.
-    pub fn databases(&self) -> Vec<&str> {
-        self.databases.keys().map(String::as_str).collect()
-    }
-
-    /// `USE CATALOG`.
-    ///
-    /// # Errors
-    /// For any but the default catalog.
-    pub fn use_catalog(&self, name: &Ident) -> Result<()> {
-        check_catalog(&name.value, name.span)
-    }
-
-    /// `USE [catalog.]database`.
-    ///
-    /// # Errors
-    /// When there is no such database.
-    pub fn use_database(&mut self, name: &ObjectName) -> Result<()> {
-        self.current_database = self.existing_database(name)?;
-        Ok(())
-    }
-
-    /// `CREATE DATABASE`.
-    ///
-    /// # Errors
-    /// When it exists and `if_not_exists` is false.
-    pub fn create_database(
-        &mut self,
-        name: &ObjectName,
-        if_not_exists: bool,
-        database: Database,
-    ) -> Result<()> {
-        let key = database_name(name)?;
-        if self.databases.contains_key(&key) {
-            return if if_not_exists {
-                Ok(())
-            } else {
-                Err(SqlError::catalog(format!("database `{key}` already exists in `{DEFAULT_CATALOG}`"))
-                    .at(name.span()))
-            };
+        Self {
+            catalogs: BTreeMap::from([(DEFAULT_CATALOG.to_owned(), Entry::built_in())]),
+            temporary: BTreeMap::new(),
+            current: DatabasePath::of_default(DEFAULT_DATABASE),
+            external_changes: ExternalChanges::default(),
         }
-        self.databases.insert(key, database);
-        Ok(())
-    }
-
-    /// `ALTER DATABASE … SET`.
-    ///
-    /// # Errors
-    /// When there is no such database.
-    pub fn alter_database(&mut self, name: &ObjectName, options: &[(String, String)]) -> Result<()> {
-        let key = self.existing_database(name)?;
-        if let Some(database) = self.databases.get_mut(&key) {
-            table::set_options(&mut database.options, options);
-        }
-        Ok(())
-    }
-
-    /// The database's full name must exist; gives its own name.
-    ///
-    /// # Errors
-    /// When there is no such database or catalog.
-    pub fn existing_database(&self, name: &ObjectName) -> Result<String> {
-        let key = database_name(name)?;
-        self.check_database(&key, name.span())?;
-        Ok(key)
-    }
-
-    fn check_database(&self, database: &str, span: Span) -> Result<()> {
-        if self.databases.contains_key(database) {
-            return Ok(());
-        }
-        let message = format!("database `{database}` does not exist in `{DEFAULT_CATALOG}`");
-        Err(SqlError::catalog(message).at(span))
     }
 
     /// The full path of a name of one to three parts.
     ///
     /// # Errors
-    /// When the name has more parts, or another catalog.
+    /// When the name has more parts, or there is no such catalog.
     pub fn path(&self, name: &ObjectName) -> Result<ObjectPath> {
-        Self::path_in(&self.current_database, name)
+        self.path_in(&self.current, name)
     }
 
     /// The same where another database is the current one.
-    pub(crate) fn path_in(current: &str, name: &ObjectName) -> Result<ObjectPath> {
+    pub(crate) fn path_in(&self, current: &DatabasePath, name: &ObjectName) -> Result<ObjectPath> {
         let parts = parts(name)?;
         let (catalog, database, object) = match &parts[..] {
-            [object] => (DEFAULT_CATALOG, current, object),
-            [database, object] => (DEFAULT_CATALOG, database.as_str(), object),
-            [catalog, database, object] => (catalog.as_str(), database.as_str(), object),
+            [object] => (&current.catalog, &current.database, object),
+            [database, object] => (&current.catalog, database, object),
+            [catalog, database, object] => (catalog, database, object),
             _ => {
                 let message =
                     format!("the name {name} must be object, database.object or catalog.database.object");
                 return Err(SqlError::validation(message, name.span()));
             }
         };
-        check_catalog(catalog, name.span())?;
-        Ok(ObjectPath {
-            catalog: catalog.to_string(),
-            database: database.to_string(),
-            object: object.to_string(),
-        })
+        self.entry(catalog, name.span())?;
+        Ok(ObjectPath { catalog: catalog.clone(), database: database.clone(), object: object.clone() })
     }
 
-    /// The table or view of that path; temporary ones hide permanent ones.
+    /// The table or view of that path, if the session keeps it; temporary ones hide permanent ones.
     pub fn object(&self, path: &ObjectPath) -> Option<&CatalogObject> {
         self.temporary.get(path).or_else(|| self.read(path)?.as_ref().ok().map(|defined| &defined.object))
     }
 
+    fn kept(&self, path: &ObjectPath) -> Option<&Kept> {
+        self.database(&path.parent())?.objects.get(&path.object)
+    }
+
     /// What a permanent table or view is, or what is wrong with it.
     pub(crate) fn read(&self, path: &ObjectPath) -> Option<&Result<Defined>> {
-        self.databases.get(&path.database)?.objects.get(&path.object)?.read(self, path)
+        self.kept(path)?.read(self, path)
     }
 
     /// The same, to be changed.
@@ -279,7 +206,7 @@ impl Catalog {
             return self.temporary.get_mut(path);
         }
         self.read(path)?;
-        self.databases.get_mut(&path.database)?.objects.get_mut(&path.object)?.change()
+        self.database_mut(&path.parent())?.objects.get_mut(&path.object)?.change()
     }
 
     /// True for a temporary table or view.
@@ -290,22 +217,31 @@ impl Catalog {
     /// Looks a name up.
     ///
     /// # Errors
-    /// When there is no such table or view.
-    pub fn resolve(&self, name: &ObjectName) -> Result<(ObjectPath, &CatalogObject)> {
+    /// When there is no such table or view, or its catalog cannot be asked.
+    pub fn resolve(&self, name: &ObjectName) -> Result<(ObjectPath, Cow<'_, CatalogObject>)> {
         let path = self.path(name)?;
-        match (self.object(&path), self.read(&path)) {
-            (Some(object), _) => Ok((path, object)),
-            (None, Some(Err(reason))) => {
-                let message = format!("`{path}` cannot be used: {}", reason.message);
-                Err(SqlError::catalog(message).at(name.span()))
-            }
-            (None, _) => Err(self.not_found(&path, name.span())),
+        let object = self.find(&path, name.span())?;
+        Ok((path, object))
+    }
+
+    /// The same of a path.
+    pub(crate) fn find(&self, path: &ObjectPath, span: Span) -> Result<Cow<'_, CatalogObject>> {
+        if let Some(object) = self.object(path) {
+            return Ok(Cow::Borrowed(object));
         }
+        if let Some(Err(reason)) = self.read(path) {
+            return Err(SqlError::catalog(format!("`{path}` cannot be used: {}", reason.message)).at(span));
+        }
+        let table = self.external(&path.catalog).map(|external| external.table(path, span)).transpose()?;
+        table
+            .flatten()
+            .map(|table| Cow::Owned(CatalogObject::Table(table)))
+            .ok_or_else(|| self.not_found(path, span))
     }
 
     fn not_found(&self, path: &ObjectPath, span: Span) -> SqlError {
         let wanted = path.object.to_lowercase();
-        let similar = self.names(&path.database).into_iter().find(|(name, _)| name.to_lowercase() == wanted);
+        let similar = self.names(&path.parent()).into_iter().find(|(name, _)| name.to_lowercase() == wanted);
         let hint = match similar {
             Some((name, _)) => format!("; names are case-sensitive: did you mean `{name}`?"),
             None if FILES.contains(&wanted.as_str()) => {
@@ -316,17 +252,28 @@ impl Catalog {
         SqlError::catalog(format!("table or view `{path}` does not exist{hint}")).at(span)
     }
 
-    /// The names of the tables and views of a database, sorted, temporary ones included; true for views.
-    pub fn names(&self, database: &str) -> Vec<(String, bool)> {
+    /// The names of the tables and views that the session keeps of a database, sorted, temporary ones included; true for views.
+    pub fn names(&self, database: &DatabasePath) -> Vec<(String, bool)> {
         let mut names: BTreeMap<String, bool> = BTreeMap::new();
         let is_view = |object: &CatalogObject| matches!(object, CatalogObject::View(_));
-        if let Some(database) = self.databases.get(database) {
+        if let Some(database) = self.database(database) {
             names.extend(database.objects.iter().map(|(name, kept)| (name.clone(), kept.is_view())));
         }
-        for (path, object) in self.temporary.iter().filter(|(path, _)| path.database == database) {
+        for (path, object) in self.temporary.iter().filter(|(path, _)| path.parent() == *database) {
             names.insert(path.object.clone(), is_view(object));
         }
         names.into_iter().collect()
+    }
+
+    /// The same with those that somebody else keeps.
+    pub(crate) fn all_names(&self, database: &DatabasePath, span: Span) -> Result<Vec<(String, bool)>> {
+        let mut names = BTreeMap::new();
+        if let Some(external) = self.external(&database.catalog) {
+            let tables = external.ask(span, |catalog| catalog.tables(&database.database))?;
+            names.extend(tables.into_iter().map(|name| (name, false)));
+        }
+        names.extend(self.names(database));
+        Ok(names.into_iter().collect())
     }
 
     /// The table that a `CREATE TABLE` declares, with LIKE applied; the types of computed columns are missing.
@@ -337,7 +284,8 @@ impl Catalog {
         let table = match &create.like {
             None => CatalogTable::new(create)?,
             Some(like) => {
-                let CatalogObject::Table(base) = self.resolve(&like.table)?.1 else {
+                let (_, base) = self.resolve(&like.table)?;
+                let CatalogObject::Table(base) = &*base else {
                     let message = format!("LIKE needs a table; `{}` is a view", like.table);
                     return Err(SqlError::validation(message, like.table.span()));
                 };
@@ -370,18 +318,17 @@ impl Catalog {
     /// # Errors
     /// When its name is taken or its database does not exist.
     pub fn create_view(&mut self, create: &CreateView, schema: Option<Vec<Field>>) -> Result<Created> {
-        let view = CatalogView::new(create, &self.current_database, schema);
+        self.add_view(create, CatalogView::new(create, &self.current, schema))
+    }
+
+    /// The same of a view that is made.
+    pub(crate) fn add_view(&mut self, create: &CreateView, view: CatalogView) -> Result<Created> {
         if create.or_replace {
             let path = self.path(&create.name)?;
-            let objects = self.databases.get_mut(&path.database).map(|database| &mut database.objects);
-            let is_view = |object: Option<&CatalogObject>| matches!(object, Some(CatalogObject::View(_)));
-            let is_kept_view = |kept: Option<&Kept>| kept.is_some_and(Kept::is_view);
-            if create.temporary && is_view(self.temporary.get(&path)) {
+            if create.temporary && matches!(self.temporary.get(&path), Some(CatalogObject::View(_))) {
                 self.temporary.remove(&path);
-            } else if let Some(objects) =
-                objects.filter(|o| !create.temporary && is_kept_view(o.get(&path.object)))
-            {
-                objects.remove(&path.object);
+            } else if !create.temporary && self.kept(&path).is_some_and(Kept::is_view) {
+                self.forget_object(&path);
             }
         }
         self.add(&create.name, create.temporary, create.if_not_exists, CatalogObject::View(view))
@@ -396,9 +343,12 @@ impl Catalog {
     ) -> Result<Created> {
         let path = self.path(name)?;
         if !temporary {
-            self.check_database(&path.database, name.span())?;
+            if let Some(external) = self.external(&path.catalog) {
+                return external.add(self.external_changes, (&path, if_not_exists), &object, name.span());
+            }
+            self.check_database(&path.parent(), name.span())?;
         }
-        let kept = self.databases.get(&path.database).and_then(|d| d.objects.get(&path.object));
+        let kept = self.kept(&path);
         let existing = match temporary {
             true => self.temporary.get(&path).map(CatalogObject::kind),
             false => kept.map(|kept| if kept.is_view() { "view" } else { "table" }),
@@ -424,40 +374,23 @@ impl Catalog {
         }
         if temporary {
             self.temporary.insert(path, object);
-        } else if let Some(database) = self.databases.get_mut(&path.database) {
+        } else if let Some(database) = self.database_mut(&path.parent()) {
             database.objects.insert(path.object, Kept::new(object));
         }
         Ok(Created::Now)
     }
 
-    /// `DROP TABLE | VIEW | DATABASE`.
+    /// `DROP TABLE | VIEW | DATABASE | CATALOG`.
     ///
     /// # Errors
     /// When it does not exist (and IF EXISTS is missing), is of another kind, or is in use.
     pub fn drop(&mut self, drop: &Drop) -> Result<()> {
         match drop.kind {
+            DropKind::Catalog => self.drop_catalog(drop),
             DropKind::Database => self.drop_database(drop),
             DropKind::Table | DropKind::View => self.drop_object(drop),
             kind => Err(SqlError::unsupported(format!("DROP {kind:?}").to_uppercase(), drop.name.span())),
         }
-    }
-
-    fn drop_database(&mut self, drop: &Drop) -> Result<()> {
-        let key = database_name(&drop.name)?;
-        let span = drop.name.span();
-        let Some(database) = self.databases.get(&key) else {
-            return if drop.if_exists { Ok(()) } else { self.check_database(&key, span) };
-        };
-        if key == self.current_database {
-            let message = format!("database `{key}` is the current one; USE another before you drop it");
-            return Err(SqlError::catalog(message).at(span));
-        }
-        if !database.objects.is_empty() && !drop.cascade {
-            let message = format!("database `{key}` is not empty; drop its tables first, or use CASCADE");
-            return Err(SqlError::catalog(message).at(span));
-        }
-        self.databases.remove(&key);
-        Ok(())
     }
 
     fn drop_object(&mut self, drop: &Drop) -> Result<()> {
@@ -474,13 +407,12 @@ impl Catalog {
             let message =
                 format!("`{path}` is a temporary {kind}; use DROP TEMPORARY {}", kind.to_uppercase());
             return Err(SqlError::catalog(message).at(span));
-        } else if let Some(database) = self.databases.get_mut(&path.database)
-            && database
-                .objects
-                .get(&path.object)
-                .is_some_and(|kept| kept.is_view() == (drop.kind == DropKind::View))
-        {
-            database.objects.remove(&path.object);
+        } else if let Some(external) = self.external(&path.catalog) {
+            if drop.kind == DropKind::Table && external.drop_table(self.external_changes, &path, span)? {
+                return Ok(());
+            }
+        } else if self.kept(&path).is_some_and(|kept| kept.is_view() == (drop.kind == DropKind::View)) {
+            self.forget_object(&path);
             return Ok(());
         }
         if drop.if_exists {
@@ -488,28 +420,6 @@ impl Catalog {
         }
         let temporary = if drop.temporary { "temporary " } else { "" };
         Err(SqlError::catalog(format!("{temporary}{kind} `{path}` does not exist")).at(span))
-    }
-}
-
-fn check_catalog(catalog: &str, span: Span) -> Result<()> {
-    if catalog == DEFAULT_CATALOG {
-        return Ok(());
-    }
-    let message = format!("catalog `{catalog}` does not exist; there is only `{DEFAULT_CATALOG}`");
-    Err(SqlError::catalog(message).at(span))
-}
-
-fn database_name(name: &ObjectName) -> Result<String> {
-    let mut parts = parts(name)?;
-    if parts.len() == 2 {
-        check_catalog(&parts.remove(0), name.span())?;
-    }
-    match parts.pop() {
-        Some(database) if parts.is_empty() => Ok(database),
-        _ => {
-            let message = format!("the name {name} must be database or catalog.database");
-            Err(SqlError::validation(message, name.span()))
-        }
     }
 }
 

@@ -1,11 +1,15 @@
-//! What a catalog outside of the session keeps: the permanent tables and views, and the databases.
+//! What a cluster keeps of `default_catalog`: the permanent tables and views, and the databases.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use streamkeeper_connectors::schema::Field;
 
 use super::kept::{Define, Definition, Kept};
-use super::{Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, Database, ObjectPath, show};
+use super::{
+    Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath,
+    ObjectPath, show,
+};
 use crate::parser::{CreateView, to_sql};
 
 impl ObjectPath {
@@ -27,22 +31,31 @@ impl CatalogObject {
 
 impl CatalogView {
     /// What a statement makes in a database; `schema` is the binder's, if it has one.
-    pub(crate) fn new(create: &CreateView, database: &str, schema: Option<Vec<Field>>) -> Self {
+    pub(crate) fn new(create: &CreateView, database: &DatabasePath, schema: Option<Vec<Field>>) -> Self {
         Self {
             text: to_sql(&*create.query),
             query: create.query.clone(),
             columns: create.columns.iter().map(|c| c.value.clone()).collect(),
             comment: create.comment.clone(),
-            database: database.to_owned(),
+            database: database.clone(),
+            needs_session: database.catalog != DEFAULT_CATALOG,
             schema,
         }
     }
 }
 
 impl Catalog {
+    fn of_default(&self) -> impl Iterator<Item = (&String, &Database)> {
+        self.catalogs.get(DEFAULT_CATALOG).into_iter().flat_map(|entry| &entry.databases)
+    }
+
+    fn of_default_mut(&mut self) -> &mut BTreeMap<String, Database> {
+        &mut self.catalogs.entry(DEFAULT_CATALOG.to_owned()).or_insert_with(super::Entry::built_in).databases
+    }
+
     /// The databases, without what is in them.
     pub fn bare_databases(&self) -> impl Iterator<Item = (&str, Database)> {
-        self.databases.iter().map(|(name, database)| {
+        self.of_default().map(|(name, database)| {
             let (comment, options) = (database.comment.clone(), database.options.clone());
             (name.as_str(), Database { comment, options, ..Database::default() })
         })
@@ -50,14 +63,17 @@ impl Catalog {
 
     /// Makes a database, or gives it another comment and other options; what is in it stays.
     pub fn put_database(&mut self, name: &str, database: Database) {
-        let known = self.databases.entry(name.to_owned()).or_default();
+        let known = self.of_default_mut().entry(name.to_owned()).or_default();
         known.comment = database.comment;
         known.options = database.options;
     }
 
-    /// Forgets the databases, and the permanent tables and views.
+    /// Forgets the databases, and the permanent tables and views, but for those that only this session can have.
     pub(crate) fn forget(&mut self) {
-        self.databases = Self::new().databases;
+        let databases = self.of_default_mut();
+        databases.values_mut().for_each(|database| database.objects.retain(|_, kept| kept.needs_session()));
+        databases.retain(|_, database| !database.objects.is_empty());
+        databases.entry(DEFAULT_DATABASE.to_owned()).or_default();
     }
 
     /// The permanent tables and views, as text; what is not valid is left out.
@@ -67,16 +83,18 @@ impl Catalog {
             if let Some(definition) = kept.definition() {
                 return Some((path, definition.clone()));
             }
+            if kept.needs_session() {
+                return None;
+            }
             let object = &kept.read(self, &path)?.as_ref().ok()?.object;
             let (is_view, database) = match object {
                 CatalogObject::Table(_) => (false, path.database.clone()),
-                CatalogObject::View(view) => (true, view.database.clone()),
+                CatalogObject::View(view) => (true, view.database.database.clone()),
             };
             let statement = object.show_create(&path, false);
             Some((path, Definition { is_view, statement, database }))
         };
-        let databases = self.databases.iter();
-        databases.flat_map(move |(database, content)| {
+        self.of_default().flat_map(move |(database, content)| {
             content.objects.iter().filter_map(move |(object, kept)| of(database, object, kept))
         })
     }
@@ -88,14 +106,14 @@ impl Catalog {
         definition: Definition,
         by: Arc<dyn Define>,
     ) -> bool {
-        let Some(found) = self.databases.get_mut(database) else { return false };
+        let Some(found) = self.of_default_mut().get_mut(database) else { return false };
         found.objects.insert(object.to_owned(), Kept::told(definition, by));
         true
     }
 
     /// Forgets a permanent table or view.
     pub(crate) fn forget_object(&mut self, path: &ObjectPath) {
-        if let Some(database) = self.databases.get_mut(&path.database) {
+        if let Some(database) = self.database_mut(&path.parent()) {
             database.objects.remove(&path.object);
         }
     }

@@ -3,7 +3,7 @@
 use sqlparser::ast::{Ident, ObjectName, Query};
 use streamkeeper_connectors::schema::Field;
 
-use super::{Catalog, CatalogObject, CatalogTable, CatalogView, DEFAULT_CATALOG, ObjectPath, Result};
+use super::{Catalog, CatalogObject, CatalogTable, CatalogView, Result};
 use crate::parser::to_sql;
 
 impl Catalog {
@@ -19,8 +19,7 @@ impl Catalog {
 
     /// Removes a temporary table or view of the current database; false when there is none.
     pub fn drop_temporary(&mut self, name: &str) -> bool {
-        let (catalog, database) = (DEFAULT_CATALOG.to_owned(), self.current_database.clone());
-        self.temporary.remove(&ObjectPath { catalog, database, object: name.to_owned() }).is_some()
+        self.temporary.remove(&self.current.object(name)).is_some()
     }
 
     /// Adds a temporary view to the current database.
@@ -34,7 +33,8 @@ impl Catalog {
             query,
             columns: Vec::new(),
             comment: None,
-            database: self.current_database.clone(),
+            database: self.current.clone(),
+            needs_session: true,
             schema: Some(schema),
         };
         self.add(&name, true, false, CatalogObject::View(view)).map(drop)

@@ -413,6 +413,7 @@ impl Builder<'_> {
             stream = self.connect(vec![(stream, Hash(keys))], node);
         }
         let uid = self.uid("Sink", &table_text(&sink.table), &[&stream.uid]);
+        let mut writers = None;
         let connector: Arc<dyn Sink<RecordBatch>> = match &sink.collect {
             Some(Collect::Consumer(sink) | Collect::Reader(sink)) => Arc::new(sink.clone()),
             Some(Collect::Client(results)) => Arc::new(results.clone()),
@@ -424,7 +425,9 @@ impl Builder<'_> {
                     overwrites: sink.overwrites,
                     unnamed: sink.unnamed.clone(),
                 };
-                create_sink(&descriptor, &request).map_err(|e| wrong(&e))?.sink
+                let made = create_sink(&descriptor, &request).map_err(|e| wrong(&e))?;
+                writers = made.writers;
+                made.sink
             }
         };
         let name = format!("{}[{}]", sink.table.path[2], "Sink");
@@ -439,10 +442,21 @@ impl Builder<'_> {
             self.close(stream);
             return Ok(());
         }
-        let stream = match sink_keys(&descriptor) {
-            Some(keys) => self.connect(vec![(stream, Hash(keys))], node),
-            None => self.chain(stream, node),
+        let (first, committer) = match writers {
+            Some(writers) => {
+                let uid = self.uid("Writer", &table_text(&sink.table), &[&stream.uid]);
+                self.graph.descriptions.insert(uid.clone(), format!("Writer(table=[{}])", sink.table.name()));
+                (OperatorNode::new(uid, format!("{}[Writer]", sink.table.path[2]), writers), Some(node))
+            }
+            None => (node, None),
         };
+        let mut stream = match sink_keys(&descriptor) {
+            Some(keys) => self.connect(vec![(stream, Hash(keys))], first),
+            None => self.chain(stream, first),
+        };
+        if let Some(committer) = committer {
+            stream = self.gather(stream, committer);
+        }
         self.close(stream);
         Ok(())
     }

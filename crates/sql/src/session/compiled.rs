@@ -81,6 +81,7 @@ impl Session {
         }
         let mut session = Self::new(self.config.clone());
         session.set_base_directory(self.base_dir.clone());
+        session.set_external_changes(super::ExternalChanges::Refused);
         let script = format!("{};\n{}", plan.definitions.join(";\n"), plan.statement);
         let statements = parse_script(&script).map_err(|e| wrong(format!("'{path}': {}", e.message)))?;
         let mut result = None;

@@ -2,17 +2,19 @@
 //!
 //! Invariant: a definition that a session gives, another session takes, and gives again as the same text.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use sqlparser::ast::Spanned;
+use sqlparser::tokenizer::Span;
 
 use super::tables::CatalogNames;
 use super::{Result, Session, tables};
 use crate::catalog::{
-    Catalog, CatalogObject, CatalogView, DEFAULT_DATABASE, Database, Define, Defined, Definition, ObjectPath,
-    permanent_path,
+    Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath, Define,
+    Defined, Definition, ObjectPath, permanent_path, stand_in,
 };
 use crate::error::SqlError;
 use crate::expr::EvalContext;
@@ -90,11 +92,6 @@ impl Session {
     /// What makes the tables and views that were looked up since the lookups were cleared, temporary ones included, each after what
     /// it needs; and what leads to the current database.
     pub(super) fn looked_up(&self) -> Vec<String> {
-        self.looked_up_but(None)
-    }
-
-    /// The same without a table that the statement makes itself; its database is made.
-    pub(super) fn looked_up_but(&self, own: Option<&ObjectPath>) -> Vec<String> {
         let found = super::found(&self.found);
         let lookups = &found.lookups;
         let mut seen = BTreeSet::new();
@@ -105,16 +102,18 @@ impl Session {
             .iter()
             .map(|(path, (table, _))| (path, CatalogObject::Table(table.clone())))
             .collect();
-        let object = |path| files.get(path).or_else(|| self.catalog.object(path));
+        let object =
+            |path| files.get(path).map(Cow::Borrowed).or_else(|| self.catalog.find(path, Span::empty()).ok());
         let objects: Vec<_> = last.filter_map(|path| Some((path, object(path)?))).collect();
-        let here = self.catalog.current_database();
-        let mut databases: BTreeSet<&str> = objects.iter().map(|(path, _)| path.database.as_str()).collect();
-        databases.insert(here);
-        let mut current = DEFAULT_DATABASE;
+        let here = self.catalog.current();
+        let mut databases: BTreeSet<DatabasePath> = objects.iter().map(|(path, _)| path.parent()).collect();
+        databases.insert(here.clone());
+        let first = DatabasePath::of_default(DEFAULT_DATABASE);
+        let mut current = first.clone();
         let mut body = Vec::new();
-        for (path, object) in objects.into_iter().filter(|(path, _)| Some(*path) != own) {
-            if let CatalogObject::View(view) = object {
-                databases.insert(&view.database);
+        for (path, object) in objects {
+            if let CatalogObject::View(view) = &*object {
+                databases.insert(view.database.clone());
                 enter(&mut current, &view.database, &mut body);
             }
             let temporary = files.contains_key(path) || self.catalog.is_temporary(path);
@@ -122,11 +121,20 @@ impl Session {
         }
         enter(&mut current, here, &mut body);
         let functions = self.context().functions;
-        databases.remove(DEFAULT_DATABASE);
-        let database = |name| format!("CREATE DATABASE {}", ObjectPath::quoted_database(name));
-        databases
-            .into_iter()
-            .map(database)
+        databases.remove(&first);
+        // Whoever keeps a catalog, the job has one in memory of its name, with the tables as they are now.
+        let catalogs: BTreeSet<&str> = databases
+            .iter()
+            .map(|path| path.catalog.as_str())
+            .filter(|name| *name != DEFAULT_CATALOG)
+            .collect();
+        let database = |path: &DatabasePath| match path.catalog.as_str() {
+            DEFAULT_CATALOG => format!("CREATE DATABASE {}", ObjectPath::quoted_database(&path.database)),
+            _ => format!("CREATE DATABASE IF NOT EXISTS {}", path.quoted()),
+        };
+        let catalogs = catalogs.into_iter().map(stand_in);
+        catalogs
+            .chain(databases.iter().map(database))
             .chain(functions.statements())
             .chain(self.models.statements())
             .chain(body)
@@ -162,7 +170,7 @@ impl Reader {
             let kind = if definition.is_view { "CREATE VIEW" } else { "CREATE TABLE" };
             return Err(SqlError::catalog(format!("the statement is no {kind} of a permanent object")));
         }
-        let of = Catalog::path_in(&path.database, found)?;
+        let of = catalog.path_in(&path.parent(), found)?;
         if of != *path {
             let message = format!("the statement is of {of}, not of {}.{}", path.database, path.object);
             return Err(SqlError::catalog(message).at(found.span()));
@@ -179,30 +187,32 @@ impl Reader {
     }
 
     fn view(&self, catalog: &Catalog, create: &CreateView, ctx: &EvalContext) -> Defined {
-        let found = Mutex::default();
+        let (found, here) = (Mutex::default(), DatabasePath::of_default(&ctx.database));
         let names = CatalogNames {
             catalog,
             ctx,
             streams: &[],
             found: &found,
             base_dir: &self.base_dir,
-            here: Some(&ctx.database),
+            here: Some(&here),
         };
         let (schema, unbound) = match super::create::view_fields(create, &names, ctx) {
             Ok(fields) => (Some(fields), None),
             Err(reason) => (None, Some(reason)),
         };
-        let object = CatalogObject::View(CatalogView::new(create, &ctx.database, schema));
+        let object = CatalogObject::View(CatalogView::new(create, &here, schema));
         let uses = std::mem::take(&mut super::found(&found).lookups);
         Defined { object, unbound, uses }
     }
 }
 
 /// Goes to a database if it is not the current one.
-fn enter<'a>(current: &mut &'a str, database: &'a str, statements: &mut Vec<String>) {
-    if *current != database {
-        *current = database;
-        statements.push(format!("USE {}", ObjectPath::quoted_database(database)));
+fn enter(current: &mut DatabasePath, database: &DatabasePath, statements: &mut Vec<String>) {
+    if current != database {
+        let is_near = current.catalog == database.catalog;
+        let name = if is_near { ObjectPath::quoted_database(&database.database) } else { database.quoted() };
+        statements.push(format!("USE {name}"));
+        current.clone_from(database);
     }
 }
 
@@ -261,7 +271,7 @@ mod tests {
         let another =
             parse_statement("CREATE TABLE c (n STRING) WITH ('connector' = 'blackhole')").expect("valid");
         assert!(third.execute(&another.node).is_err());
-        assert_eq!(second.catalog.current_database(), DEFAULT_DATABASE);
+        assert_eq!(second.catalog.current().database, DEFAULT_DATABASE);
     }
 
     #[test]

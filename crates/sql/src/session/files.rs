@@ -16,7 +16,7 @@ use streamkeeper_connectors::schema::{Field, TypeKind};
 use super::{Found, Result, Session};
 use crate::binder::quoted;
 use crate::binder::scope::suggestion;
-use crate::catalog::{Catalog, CatalogObject, CatalogTable, Column, ColumnSource, ObjectPath};
+use crate::catalog::{Catalog, CatalogObject, CatalogTable, Column, ColumnSource, DatabasePath, ObjectPath};
 use crate::error::{ErrorKind, SqlError};
 use crate::parser::{Watermark, parse_expression};
 
@@ -27,14 +27,13 @@ const NEIGHBOURS: usize = 10_000;
 pub(super) fn find(
     catalog: &Catalog,
     found: &Mutex<Found>,
-    database: Option<&str>,
+    database: Option<&DatabasePath>,
     path: &str,
     hints: &BTreeMap<String, String>,
     base_dir: &Path,
     span: Span,
 ) -> Result<(ObjectPath, Option<CatalogTable>)> {
-    let parts = database.into_iter().chain([path]).map(|part| Ident::with_span(span, part));
-    let name = catalog.path(&ObjectName::from(parts.collect::<Vec<_>>()))?;
+    let name = database.unwrap_or(catalog.current()).object(path);
     match catalog.object(&name) {
         Some(CatalogObject::Table(table))
             if catalog.is_temporary(&name) && table.option("path") == Some(path) =>
@@ -120,7 +119,7 @@ fn not_there(catalog: &Catalog, name: &ObjectPath, path: &str, base_dir: &Path) 
         let directory = if path.contains('/') { format!("{directory}/") } else { String::new() };
         return format!("There is no file '{path}'; did you mean '{directory}{near}'?");
     }
-    let tables = catalog.names(&name.database);
+    let tables = catalog.names(&name.parent());
     if let Some(near) = suggestion(path, tables.iter().map(|(table, _)| table.as_str())) {
         return format!(
             "There is no file '{path}'; did you mean the table {near}, which stands without quotes?"
@@ -140,7 +139,7 @@ impl Session {
         super::found(&self.found).notes.clear();
         let mut catalog = self.catalog.clone();
         let Some(table) = table else { return Ok(None) };
-        if catalog.resolve(name).is_err() {
+        if catalog.object(&catalog.path(name)?).is_none() {
             catalog.add_temporary_table(path, table)?;
         }
         Ok(Some((catalog, crate::binder::file_stem(path).to_owned())))

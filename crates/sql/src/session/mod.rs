@@ -39,8 +39,8 @@ pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 use self::tables::CatalogNames;
 use crate::binder::Binder;
 pub use crate::binder::file_stem;
-pub use crate::catalog::Definition;
 use crate::catalog::{Catalog, CatalogTable, ObjectPath};
+pub use crate::catalog::{Definition, ExternalChanges};
 use crate::config::{self, Config, RUNTIME_MODE, ZOOKEEPER_QUORUM};
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{EvalContext, ScalarExpr};
@@ -92,6 +92,8 @@ pub struct PlannedJob {
     pub config_documents: BTreeSet<String>,
     /// The statements that make, in an empty catalog, the tables and views that it needs, in an order in which they can be executed.
     pub definitions: Vec<String>,
+    /// What makes the job behind these, if not the statement that was executed: the INSERT of a CREATE TABLE … AS, whose table is made.
+    pub statement: Option<String>,
     /// What a SELECT gives; `None`: the job only writes to tables.
     pub query: Option<QueryRows>,
     /// `EXPLAIN ANALYZE`: the job keeps no rows, and is to be run for what it takes.
@@ -194,6 +196,11 @@ impl Session {
     /// Says where the script is whose statements are executed: functions of Python are looked for there, too.
     pub fn set_script_directory(&mut self, directory: PathBuf) {
         self.script_dir = Some(directory);
+    }
+
+    /// Says what becomes of statements that change a catalog which somebody else keeps, from now on.
+    pub fn set_external_changes(&mut self, changes: ExternalChanges) {
+        self.catalog.set_external_changes(changes);
     }
 
     /// Gives the rows of the SELECTs that are executed from now on to `consumer`; `None`: they are printed, in the form of the print
@@ -299,7 +306,7 @@ impl Session {
             Statement::ExecutePlan(path) => self.execute_plan(path),
             Statement::CreateTable(create) => match &create.as_query {
                 Some(query) => self.create_table_as(create, query),
-                None => self.create_table(create).and_then(|()| done()),
+                None => self.create_table(create).and_then(|_| done()),
             },
             Statement::CreateView(create) => self.create_view(create).and_then(|()| done()),
             Statement::CreateDatabase { if_not_exists, name, comment, options } => {
@@ -342,6 +349,21 @@ impl Session {
             }
             Statement::AlterDatabase { name, options } => {
                 self.catalog.alter_database(name, options).and_then(|()| done())
+            }
+            Statement::CreateCatalog { if_not_exists, name, comment, options } => {
+                self.catalog.create_catalog(
+                    (name, *if_not_exists),
+                    comment.as_ref(),
+                    options,
+                    &self.base_dir,
+                )?;
+                done()
+            }
+            Statement::AlterCatalog { name, operation } => {
+                self.catalog.alter_catalog(name, operation, &self.base_dir).and_then(|()| done())
+            }
+            Statement::Describe { object: DescribeObject::Catalog, extended, name } => {
+                show::describe_catalog(&self.catalog, name, *extended)
             }
             Statement::UseCatalog(name) => self.catalog.use_catalog(name).and_then(|()| done()),
             Statement::Use(name) => self.catalog.use_database(name).and_then(|()| done()),
@@ -397,8 +419,9 @@ impl Session {
         job
     }
 
-    /// Each statement sees files as they are.
+    /// Each statement sees files, and the tables that others keep, as they are.
     fn forget_found(&self) {
+        self.catalog.forget_seen();
         let mut found = found(&self.found);
         found.lookups.clear();
         found.files.clear();
@@ -408,7 +431,7 @@ impl Session {
     fn context(&self) -> EvalContext {
         let streaming = !config::is_batch(&self.config);
         let functions = self.functions.running_in(self.languages());
-        let database = self.catalog.current_database().to_owned();
+        let database = self.catalog.current().database.clone();
         let models = self.models.asked(config::asking(&self.config));
         EvalContext {
             streaming,
@@ -561,6 +584,7 @@ impl Session {
             outputs,
             config_documents,
             definitions,
+            statement: None,
             query: None,
             analyzes: false,
         };
@@ -625,12 +649,10 @@ fn found(found: &Mutex<Found>) -> MutexGuard<'_, Found> {
 fn unsupported(statement: &Statement) -> SqlError {
     let (construct, span) = match statement {
         Statement::CreateMaterializedTable(create) => ("CREATE MATERIALIZED TABLE", create.table.name.span()),
-        Statement::CreateCatalog { name, .. } => ("CREATE CATALOG", name.span),
-        Statement::AlterCatalog { name, .. } => ("ALTER CATALOG", name.span),
         Statement::AlterMaterializedTable { name, .. } => ("ALTER MATERIALIZED TABLE", name.span()),
         Statement::UseModules(names) => ("USE MODULES", names.first().map_or(Span::empty(), |n| n.span)),
         Statement::Describe { name, .. } => {
-            ("DESCRIBE of anything but a table, function or model", name.span())
+            ("DESCRIBE of anything but a table, catalog, function or model", name.span())
         }
         Statement::LoadModule { name, .. } => ("LOAD MODULE", name.span),
         Statement::UnloadModule(name) => ("UNLOAD MODULE", name.span),

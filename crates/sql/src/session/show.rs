@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use sqlparser::ast::{ObjectName, Spanned};
+use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table as connectors;
 use streamkeeper_dataflow::config::secret::{HIDDEN, shown};
 
 use super::StatementResult;
-use crate::catalog::{Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DescribeRow};
+use crate::catalog::{Catalog, CatalogObject, CatalogTable, DescribeRow};
 use crate::config::Config;
 use crate::error::SqlError;
 use crate::models::{Model, Models};
-use crate::parser::{Show, ShowKind, ShowLike};
+use crate::parser::{Show, ShowKind, ShowLike, Statement};
 
 type Result<T> = std::result::Result<T, SqlError>;
 
@@ -71,20 +71,35 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
     };
     let database = || match &show.name {
         Some(name) => catalog.existing_database(name),
-        None => Ok(catalog.current_database().to_owned()),
+        None => Ok(catalog.current().clone()),
     };
+    let span = show.name.as_ref().map_or(Span::empty(), Spanned::span);
     match show.kind {
-        ShowKind::Catalogs => list("catalog name", vec![DEFAULT_CATALOG.to_owned()]),
-        ShowKind::CurrentCatalog => list("current catalog name", vec![DEFAULT_CATALOG.to_owned()]),
+        ShowKind::Catalogs => {
+            list("catalog name", catalog.catalogs().into_iter().map(str::to_owned).collect())
+        }
+        ShowKind::CurrentCatalog => list("current catalog name", vec![catalog.current().catalog.clone()]),
         ShowKind::Databases => {
-            list("database name", catalog.databases().into_iter().map(str::to_owned).collect())
+            let of = show.name.as_ref().map(|name| catalog.named_catalog(name)).transpose()?;
+            let of = of.map_or_else(|| catalog.current().catalog.clone(), |(name, _)| name);
+            list("database name", catalog.all_databases(&of, span)?)
         }
-        ShowKind::CurrentDatabase => {
-            list("current database name", vec![catalog.current_database().to_owned()])
+        ShowKind::CurrentDatabase => list("current database name", vec![catalog.current().database.clone()]),
+        ShowKind::CreateCatalog => {
+            let Some(name) = &show.name else { return Err(unsupported(show)) };
+            let (name, entry) = catalog.named_catalog(name)?;
+            let statement = Statement::CreateCatalog {
+                if_not_exists: false,
+                name: Ident::with_quote('`', name),
+                comment: entry.comment.clone(),
+                options: entry.options.iter().map(|(key, value)| (key.clone(), shown(key, value))).collect(),
+            };
+            Ok(StatementResult::Text(statement.to_string()))
         }
-        ShowKind::Tables => {
-            list("table name", catalog.names(&database()?).into_iter().map(|(name, _)| name).collect())
-        }
+        ShowKind::Tables => list(
+            "table name",
+            catalog.all_names(&database()?, span)?.into_iter().map(|(name, _)| name).collect(),
+        ),
         ShowKind::Views => {
             let views = catalog.names(&database()?).into_iter().filter(|(_, is_view)| *is_view);
             list("view name", views.map(|(name, _)| name).collect())
@@ -98,7 +113,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             let Some(name) = &show.name else { return Err(unsupported(show)) };
             let (path, object) = catalog.resolve(name)?;
             let temporary = catalog.is_temporary(&path);
-            match (object, show.kind) {
+            match (&*object, show.kind) {
                 (CatalogObject::Table(table), ShowKind::CreateTable) => {
                     Ok(StatementResult::Text(without_secrets(table).show_create(&path, temporary)))
                 }
@@ -142,8 +157,8 @@ fn without_secrets(table: &CatalogTable) -> CatalogTable {
 /// The same of files that are a table by their name. It is declared under one that needs no quotes, ready to be changed.
 pub(super) fn show_files(show: &Show, catalog: &Catalog, declared: &str) -> Result<StatementResult> {
     let object = show.name.as_ref().map(|name| catalog.resolve(name)).transpose()?;
-    match (show.kind, object) {
-        (ShowKind::CreateTable, Some((_, CatalogObject::Table(table)))) => {
+    match (show.kind, object.as_ref().map(|(_, object)| &**object)) {
+        (ShowKind::CreateTable, Some(CatalogObject::Table(table))) => {
             Ok(StatementResult::Text(table.declaration(declared)))
         }
         _ => self::show(show, catalog),
@@ -157,7 +172,7 @@ fn unsupported(show: &Show) -> SqlError {
 
 /// `DESCRIBE name`. There is a column for comments if any column of the table has one.
 pub(super) fn describe(catalog: &Catalog, name: &ObjectName) -> Result<StatementResult> {
-    let described = match catalog.resolve(name)?.1 {
+    let described = match &*catalog.resolve(name)?.1 {
         CatalogObject::Table(table) => table.describe(),
         CatalogObject::View(view) => view.describe(),
     };
@@ -173,6 +188,22 @@ pub(super) fn describe(catalog: &Catalog, name: &ObjectName) -> Result<Statement
         cells
     };
     Ok(table(&columns, described.into_iter().map(row).collect()))
+}
+
+/// `DESCRIBE CATALOG [EXTENDED] name`.
+pub(super) fn describe_catalog(
+    catalog: &Catalog,
+    name: &ObjectName,
+    extended: bool,
+) -> Result<StatementResult> {
+    let (name, entry) = catalog.named_catalog(name)?;
+    let (kind, others): (Vec<_>, Vec<_>) = entry.options.iter().partition(|(key, _)| key == "type");
+    let mut rows = vec![vec!["name".to_owned(), name]];
+    rows.extend(kind.into_iter().map(|(key, value)| vec![key.clone(), value.clone()]));
+    rows.push(vec!["comment".to_owned(), entry.comment.clone().unwrap_or_default()]);
+    let others = others.into_iter().filter(|_| extended);
+    rows.extend(others.map(|(key, value)| vec![format!("option:{key}"), shown(key, value)]));
+    Ok(table(&["info name", "info value"], rows))
 }
 
 /// LIKE with `%` and `_`.

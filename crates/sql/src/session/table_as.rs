@@ -3,6 +3,7 @@
 use sqlparser::ast::{Ident, ObjectName, Query, Spanned};
 
 use super::{Result, Session, StatementResult};
+use crate::catalog::Created;
 use crate::error::SqlError;
 use crate::parser::{
     ColumnDef, ColumnKind, CreateTable, Drop as DropObject, DropKind, Insert, Statement, TypeName,
@@ -25,10 +26,15 @@ impl Session {
         }
         target.order_columns()?;
         if create.or_replace {
+            // The old rows would be gone before the job has read or written any.
+            let path = self.catalog.path(&create.name)?;
+            if self.catalog.is_external(&path.catalog) && self.catalog.resolve(&create.name).is_ok() {
+                let message = format!("`{path}` is not replaced: use INSERT OVERWRITE, or DROP TABLE first");
+                return Err(SqlError::validation(message, create.name.span()));
+            }
             self.catalog.drop(&table(&create.name))?;
         }
-        let exists = self.catalog.resolve(&create.name).is_ok();
-        self.create_table(&target)?;
+        let exists = self.create_table(&target)? != Created::Now;
         if exists && create.if_not_exists {
             return Ok(StatementResult::Ok("OK".to_owned()));
         }
@@ -39,18 +45,19 @@ impl Session {
             partition: Vec::new(),
             columns: fields(&plan.schema)
                 .into_iter()
-                .map(|column| Ident::with_span(span, column.name))
+                .map(|column| Ident::with_quote_and_span('`', span, column.name))
                 .collect(),
             source: Box::new(query.clone()),
             on_conflict: None,
         };
-        let mut result = self.execute_here(&Statement::Insert(Box::new(insert)));
-        if let Ok(StatementResult::Job(job)) = &mut result {
-            // Whoever plans it elsewhere executes this statement, which makes the table.
-            job.definitions = self.looked_up_but(Some(&self.catalog.resolve(&create.name)?.0));
-        }
-        if result.is_err() && !exists {
-            self.catalog.drop(&table(&create.name))?;
+        let insert = Statement::Insert(Box::new(insert));
+        let mut result = self.execute_here(&insert);
+        match &mut result {
+            Ok(StatementResult::Job(job)) => job.statement = Some(insert.to_string()),
+            Err(_) if !exists => {
+                self.catalog.drop(&DropObject { temporary: create.temporary, ..table(&create.name) })?
+            }
+            _ => {}
         }
         result
     }

@@ -11,7 +11,7 @@ use streamkeeper_connectors::table::{metadata_keys, metadata_type};
 
 use crate::binder::scope::Scope;
 use crate::binder::{Binder, Named, Names};
-use crate::catalog::{Catalog, CatalogObject, CatalogTable, ColumnSource, DEFAULT_CATALOG, ObjectPath};
+use crate::catalog::{Catalog, CatalogObject, CatalogTable, ColumnSource, DatabasePath, ObjectPath};
 use crate::error::SqlError;
 use crate::expr::{EvalContext, ScalarExpr, cast};
 use crate::parser::CreateTable;
@@ -31,25 +31,24 @@ pub(super) struct CatalogNames<'a> {
     /// What relative paths are relative to.
     pub(super) base_dir: &'a Path,
     /// Where unqualified names are looked up, if not in the current database.
-    pub(super) here: Option<&'a str>,
+    pub(super) here: Option<&'a DatabasePath>,
 }
 
 impl Names for CatalogNames<'_> {
     fn find(
         &self,
-        database: Option<&str>,
+        database: Option<&DatabasePath>,
         name: &[String],
         hints: &BTreeMap<String, String>,
         span: Span,
     ) -> Result<Named, SqlError> {
-        let mut parts: Vec<Ident> = name.iter().map(|part| Ident::with_span(span, part)).collect();
-        if let (Some(database), 1) = (database.or(self.here), parts.len()) {
-            parts.insert(0, Ident::with_span(span, database));
-        }
-        let (path, object) = self.catalog.resolve(&ObjectName::from(parts))?;
+        let parts: Vec<Ident> = name.iter().map(|part| Ident::with_span(span, part)).collect();
+        let here = database.or(self.here).unwrap_or(self.catalog.current());
+        let path = self.catalog.path_in(here, &ObjectName::from(parts))?;
+        let object = self.catalog.find(&path, span)?;
         super::found(self.found).lookups.push(path.clone());
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
-        match object {
+        match &*object {
             CatalogObject::Table(table) => {
                 let mut resolved = resolve(&path, table, hints, self.ctx)?;
                 if let Some(stream) = table.stream.and_then(|number| self.streams.get(number)) {
@@ -70,7 +69,7 @@ impl Names for CatalogNames<'_> {
 
     fn find_files(
         &self,
-        database: Option<&str>,
+        database: Option<&DatabasePath>,
         path: &str,
         hints: &BTreeMap<String, String>,
         rowtime: Option<&str>,
@@ -99,7 +98,7 @@ struct NoNames;
 impl Names for NoNames {
     fn find(
         &self,
-        _: Option<&str>,
+        _: Option<&DatabasePath>,
         name: &[String],
         _: &BTreeMap<String, String>,
         span: Span,
@@ -109,7 +108,7 @@ impl Names for NoNames {
 
     fn find_files(
         &self,
-        database: Option<&str>,
+        database: Option<&DatabasePath>,
         path: &str,
         hints: &BTreeMap<String, String>,
         _: Option<&str>,
@@ -146,7 +145,6 @@ fn resolve(
     hints: &BTreeMap<String, String>,
     ctx: &EvalContext,
 ) -> Result<Table, SqlError> {
-    debug_assert_eq!(path.catalog, DEFAULT_CATALOG);
     let columns = columns(table, ctx)?;
     let metadata = metadata(table)?;
     let watermark = watermark(table, &columns, ctx)?;

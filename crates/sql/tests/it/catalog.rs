@@ -1,7 +1,7 @@
 //! The catalog against what Flink 2.3 answers to the same statements.
 
 use expect_test::{Expect, expect};
-use streamkeeper_sql::catalog::{Catalog, CatalogObject, Database};
+use streamkeeper_sql::catalog::{Catalog, CatalogObject, Database, DatabasePath};
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::parser::{Statement, parse_script};
 
@@ -35,7 +35,7 @@ fn show(catalog: &Catalog, name: &str) -> String {
         panic!()
     };
     let (path, object) = catalog.resolve(show.name.as_ref().unwrap()).unwrap();
-    match object {
+    match &*object {
         CatalogObject::Table(table) => table.show_create(&path, catalog.is_temporary(&path)),
         CatalogObject::View(view) => view.show_create(&path, catalog.is_temporary(&path)),
     }
@@ -47,7 +47,9 @@ fn describe(catalog: &Catalog, name: &str) -> String {
     else {
         panic!()
     };
-    let CatalogObject::Table(table) = catalog.resolve(&name).unwrap().1 else { panic!("a view") };
+    let CatalogObject::Table(table) = catalog.resolve(&name).unwrap().1.into_owned() else {
+        panic!("a view")
+    };
     let text = |value: Option<String>| value.unwrap_or("null".to_string());
     let rows = table.describe().into_iter().map(|row| {
         let nullable = row.nullable;
@@ -236,7 +238,7 @@ fn dropping_follows_flink() {
     );
     run(&mut catalog, "DROP TEMPORARY TABLE t").unwrap();
     assert!(show(&catalog, "t").contains("`nn` INT NOT NULL"));
-    assert_eq!(catalog.names("default_database"), [("t".to_string(), false)]);
+    assert_eq!(catalog.names(&DatabasePath::of_default("default_database")), [("t".to_string(), false)]);
 }
 
 #[test]
@@ -247,7 +249,10 @@ fn names_have_one_to_three_parts() {
     for name in ["u", "d.u", "`default_catalog`.d.`u`", "default_database.t"] {
         assert!(!show(&catalog, name).is_empty());
     }
-    assert_eq!(catalog.names("d"), [("u".to_string(), false), ("v".to_string(), true)]);
+    assert_eq!(
+        catalog.names(&DatabasePath::of_default("d")),
+        [("u".to_string(), false), ("v".to_string(), true)]
+    );
     let error = run(&mut catalog, "CREATE TABLE l LIKE U").unwrap_err();
     assert!(error.contains("did you mean `u`?"), "{error}");
 }

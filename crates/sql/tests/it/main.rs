@@ -5,6 +5,7 @@ mod calc;
 mod calc_sink_kinds;
 mod calc_unnest;
 mod catalog;
+mod catalogs;
 mod files;
 mod functions;
 mod idle;

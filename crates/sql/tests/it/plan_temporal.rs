@@ -236,7 +236,7 @@ fn refusals_name_what_is_missing_and_its_place() {
          1 | EXPLAIN WITH r AS (SELECT * FROM rates WHERE active) SELECT * FROM orders AS o JOIN r FOR SYSTEM_TIME AS OF o.ts ON o.currency = r.currency
            |                                                                                     ^
 
-        1:40: A lookup join with connector 'datagen' (table 'default_catalog.default_database.generated'; tables of 'faker', 'filesystem', 'jdbc', 'zookeeper' can be looked up in) is not supported yet
+        1:40: A lookup join with connector 'datagen' (table 'default_catalog.default_database.generated'; tables of 'faker', 'filesystem', 'iceberg', 'jdbc', 'zookeeper' can be looked up in) is not supported yet
            |
          1 | EXPLAIN SELECT * FROM orders AS o JOIN generated FOR SYSTEM_TIME AS OF o.p AS r ON o.currency = r.k
            |                                        ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^

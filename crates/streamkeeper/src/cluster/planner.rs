@@ -20,7 +20,7 @@ use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::planning::bounded;
-use streamkeeper_sql::session::{Definition, PlannedJob, Session, StatementResult};
+use streamkeeper_sql::session::{Definition, ExternalChanges, PlannedJob, Session, StatementResult};
 
 use super::scripts::Scripts;
 
@@ -80,6 +80,7 @@ impl SqlPlanner {
             config.set("parallelism.default", &spec.parallelism.to_string())?;
         }
         let mut session = Session::new(config);
+        session.set_external_changes(ExternalChanges::Refused);
         if let Some(directory) = spec.details.get(DIRECTORY).and_then(|directory| directory.as_str()) {
             session.set_base_directory(PathBuf::from(directory));
         }

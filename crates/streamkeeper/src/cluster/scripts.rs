@@ -24,7 +24,7 @@ use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::parser::{Spanned, Statement, parse_script};
-use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_sql::session::{ExternalChanges, PlannedJob, Session, StatementResult};
 use streamkeeper_sql::zone::Zone;
 
 use super::planner::SqlPlanner;
@@ -56,6 +56,7 @@ impl Console for Scripts {
         let (config, directory) = self.beginning().map_err(other)?;
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
+        session.set_external_changes(ExternalChanges::Refused);
         let loaded = catalog::load_from(catalog, &mut session);
         let (mut planned, mut inserts) = (Script::default(), Vec::new());
         let statements = parse_script(script).map_err(refuse)?;
@@ -236,8 +237,8 @@ fn definition(session: &mut Session, text: &str) -> Option<String> {
     };
     session.execute(&statement).ok()?;
     let (path, object) = session.catalog().resolve(name).ok()?;
-    let is_short = path.database == DEFAULT_DATABASE;
-    Some(match object {
+    let is_short = path.catalog == DEFAULT_CATALOG && path.database == DEFAULT_DATABASE;
+    Some(match &*object {
         CatalogObject::Table(table) if is_short => {
             table.declaration(&path.object).replacen("CREATE TABLE", "CREATE TEMPORARY TABLE", 1)
         }

@@ -261,7 +261,11 @@ pub(super) fn spec(job: PlannedJob, statements: Vec<String>, config: &Config, di
     JobSpec {
         name: job.name,
         kind: JobKind::Sql,
-        statements: job.definitions.into_iter().chain(statements).collect(),
+        statements: job
+            .definitions
+            .into_iter()
+            .chain(job.statement.map_or(statements, |insert| vec![insert]))
+            .collect(),
         configuration,
         details: json!({ DIRECTORY: directory }),
         ..JobSpec::default()

@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use streamkeeper_cluster::JobId;
 use streamkeeper_dataflow::checkpoint::inherit::Fit;
-use streamkeeper_sql::session::Session;
+use streamkeeper_sql::session::{ExternalChanges, Session};
 
 use super::client::Client;
 use super::submit::{Submission, specs};
@@ -69,6 +69,9 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     }
     let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
     let mut session = Session::new(config);
+    if args.dry_run {
+        session.set_external_changes(ExternalChanges::Refused);
+    }
     let loaded = catalog::load(&client, &mut session)?;
     let mut specs = specs(&text, name.as_deref(), &mut session)?;
     let (Some(Submission { spec, .. }), true) = (specs.pop(), specs.is_empty()) else {

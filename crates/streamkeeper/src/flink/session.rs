@@ -11,7 +11,7 @@ use sqlparser::ast::{Ident, ObjectName};
 use streamkeeper_sql::config::{Config, RUNTIME_MODE};
 use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{Name, Spanned, Statement, parse_script, parse_statement, quote};
-use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql::session::{ExternalChanges, Session, StatementResult};
 
 use super::answer::Cause;
 use super::gateway::{Error, Gateway, ZONE};
@@ -78,6 +78,7 @@ impl Script {
     /// A session here that finds the script's files.
     pub(super) fn session(&self, config: Config) -> Session {
         let mut session = Session::new(config);
+        session.set_external_changes(ExternalChanges::Refused);
         session.set_base_directory(self.directory.clone());
         session
     }

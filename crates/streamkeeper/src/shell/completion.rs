@@ -3,7 +3,7 @@
 use streamkeeper_connectors::connector;
 use streamkeeper_connectors::declared::Kind as OptionKind;
 use streamkeeper_dataflow::config::{Kind as SettingKind, Setting};
-use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, ObjectPath};
+use streamkeeper_sql::catalog::{CatalogObject, DatabasePath};
 use streamkeeper_sql::session::{Session, function_names};
 
 use super::input::split;
@@ -157,6 +157,10 @@ impl Place<'_> {
         if self.words.len() == 1 && (last.is("SET") || last.is("RESET")) {
             return self.keys("'");
         }
+        if last.is("CATALOG") {
+            let catalogs = self.session.catalog().catalogs();
+            return catalogs.into_iter().filter(|name| self.begins(name)).map(quoted).collect();
+        }
         if last.is("USE") {
             let databases = self.session.catalog().databases();
             return databases.into_iter().filter(|name| self.begins(name)).map(quoted).collect();
@@ -187,9 +191,10 @@ impl Place<'_> {
     /// Tables or columns, whichever may stand here.
     fn names(&self) -> Vec<String> {
         let catalog = self.session.catalog();
-        let here = catalog.current_database();
+        let here = catalog.current().database.as_str();
         let tables = |database: &str| -> Vec<String> {
-            catalog.names(database).into_iter().map(|(name, _)| name).collect()
+            let database = DatabasePath { database: database.to_owned(), ..catalog.current().clone() };
+            catalog.names(&database).into_iter().map(|(name, _)| name).collect()
         };
         let names = match self.words {
             [.., qualifier, dot] if dot.text == "." => {
@@ -225,9 +230,9 @@ impl Place<'_> {
             }
             let database = match words[..at] {
                 [.., database, dot] if dot.text == "." => bare(&database),
-                _ => catalog.current_database().to_owned(),
+                _ => catalog.current().database.clone(),
             };
-            let path = ObjectPath { catalog: DEFAULT_CATALOG.to_owned(), database, object: bare(word) };
+            let path = DatabasePath { database, ..catalog.current().clone() }.object(bare(word));
             let Some(object) = catalog.object(&path) else { continue };
             let columns = columns(object);
             let next = words[at + 1..].iter().find(|word| !word.is("AS"));
@@ -238,12 +243,8 @@ impl Place<'_> {
         }
         if scope.is_empty() {
             // SELECT comes before FROM: it may be any table, by any name.
-            let all = catalog.names(catalog.current_database());
-            let path = |(object, _)| ObjectPath {
-                catalog: DEFAULT_CATALOG.to_owned(),
-                database: catalog.current_database().to_owned(),
-                object,
-            };
+            let all = catalog.names(catalog.current());
+            let path = |(object, _): (String, bool)| catalog.current().object(object);
             let objects = all.into_iter().map(path).filter_map(|path| catalog.object(&path));
             scope.push((ANY.to_owned(), objects.flat_map(columns).collect()));
         }

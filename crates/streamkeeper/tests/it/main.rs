@@ -9,6 +9,7 @@ mod faker;
 mod files;
 mod find;
 mod gc;
+mod iceberg;
 mod live_config;
 mod manual;
 mod operate;

@@ -2,8 +2,10 @@
 //!
 //! - `schema`: Avro's schemas, from their text and of a table's columns
 //! - `decode`, `encode`: records by a schema
+//! - `container`: files of such records, for Iceberg's manifests
 //! - `registry`: schemas by the number that a message begins with
 
+pub(crate) mod container;
 mod decode;
 mod encode;
 mod registry;

@@ -158,10 +158,19 @@ impl ParquetRows {
     pub(crate) fn open(
         path: &Path,
         wanted: Arc<Wanted>,
+        groups: (usize, Option<usize>),
+        position: Option<u64>,
+    ) -> OperatorResult<Self> {
+        Self::of(ParquetFile::open(path)?, wanted, groups, position)
+    }
+
+    /// The same of a file that is open.
+    pub(crate) fn of(
+        file: ParquetFile,
+        wanted: Arc<Wanted>,
         (first, end): (usize, Option<usize>),
         position: Option<u64>,
     ) -> OperatorResult<Self> {
-        let file = ParquetFile::open(path)?;
         let count = file.metadata.num_row_groups();
         let mut next = first.min(count);
         let mut before: u64 = (0..next).map(|group| file.rows(group)).sum();
@@ -174,7 +183,7 @@ impl ParquetRows {
             return Err(OperatorError::fatal(format!(
                 "{} has fewer than the {position} rows that had been read of it when the checkpoint was taken: it was replaced; start \
                  without the checkpoint to read it anew",
-                path.display()
+                file.ranges.path.display()
             )));
         }
         let (places, levels) = plan(&file, &wanted)?;

@@ -1,0 +1,200 @@
+//! A catalog that is a directory: a table is `DATABASE/TABLE/metadata/v7.metadata.json` of the highest number.
+//!
+//! Invariant: a commit is the one who makes the file of the next number. `version-hint.text` only says where to begin looking.
+
+use std::io::Read;
+use std::path::Path;
+
+use streamkeeper_dataflow::time::{Clock, SystemClock};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::disk::Kind;
+use streamkeeper_files::path::is_remote;
+
+use super::super::format::metadata::{Metadata, NewTable, Update};
+use super::super::storage::{MAX_DOCUMENT_BYTES, Storage};
+use super::super::table::Table;
+use super::super::uuid;
+use super::Catalog;
+use crate::connector::Given;
+
+/// What the name of metadata ends with; the first is written.
+const ENDS: [&str; 2] = [".metadata.json", ".gz.metadata.json"];
+/// S3 has no empty directories: this file says that there is a database.
+const MARKER: &str = ".database";
+
+pub(super) struct Hadoop {
+    warehouse: String,
+    storage: Storage,
+}
+
+/// The number of the metadata in a file.
+fn version_of(file: &str) -> Option<u64> {
+    let name = file.rsplit('/').next()?.strip_prefix('v')?;
+    ENDS.iter().find_map(|end| name.strip_suffix(end)?.parse().ok())
+}
+
+impl Hadoop {
+    pub(super) fn new(options: &Given, base: &[String], base_dir: &Path) -> Result<Self, String> {
+        let given = options.get("warehouse").filter(|given| !given.is_empty());
+        let given = given.ok_or("the option 'warehouse' is missing: the directory of the databases")?;
+        let mut warehouse = given.clone();
+        if !given.contains(":/") {
+            let whole = std::path::absolute(base_dir.join(given)).map_err(|e| format!("{given}: {e}"))?;
+            warehouse = whole.to_string_lossy().into_owned();
+        }
+        let storage = Storage::of(options);
+        storage.path(&warehouse).map_err(|error| error.to_string())?;
+        let mut catalog = Self { warehouse: warehouse.trim_end_matches('/').to_owned(), storage };
+        let base: Vec<&str> = base.iter().map(String::as_str).collect();
+        catalog.warehouse = catalog.directory(&base).map_err(|error| error.to_string())?;
+        Ok(catalog)
+    }
+
+    fn directory(&self, names: &[&str]) -> OperatorResult<String> {
+        if let Some(name) = names.iter().find(|name| matches!(**name, "" | "." | "..") || name.contains('/'))
+        {
+            return Err(OperatorError::fatal(format!(
+                "`{name}` cannot be the name of a directory in {}",
+                self.warehouse
+            )));
+        }
+        Ok(names.iter().fold(self.warehouse.clone(), |path, name| format!("{path}/{name}")))
+    }
+
+    fn file(&self, table: &str, version: u64) -> OperatorResult<Option<String>> {
+        for file in ENDS.map(|end| format!("{table}/metadata/v{version}{end}")) {
+            if self.storage.has(&file)? {
+                return Ok(Some(file));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The file of the newest metadata of the table in this directory.
+    fn newest(&self, table: &str) -> OperatorResult<Option<String>> {
+        let hint = self.storage.read_if_there(&format!("{table}/metadata/version-hint.text"))?;
+        let hint: Option<u32> = hint.and_then(|hint| String::from_utf8_lossy(&hint).trim().parse().ok());
+        let mut newest = None;
+        for version in hint.into_iter().flat_map(|hint| u64::from(hint)..) {
+            let Some(file) = self.file(table, version)? else { break };
+            newest = Some(file);
+        }
+        if newest.is_some() {
+            return Ok(newest);
+        }
+        let files = self.storage.list(&format!("{table}/metadata"), Kind::File)?;
+        let newest = files.iter().filter_map(|name| Some((version_of(name)?, name))).max();
+        Ok(newest.map(|(_, name)| format!("{table}/metadata/{name}")))
+    }
+
+    fn write(&self, table: &str, version: u64, document: &serde_json::Value) -> OperatorResult<bool> {
+        let [plain, packed] = ENDS.map(|end| format!("{table}/metadata/v{version}{end}"));
+        Ok(!self.storage.has(&packed)? && self.storage.write_new(&plain, document.to_string().into())?)
+    }
+
+    /// The commit is made: what fails now only leaves work to others.
+    fn tidy(&self, table: &str, version: u64, gone: &[String]) {
+        // Hadoop keeps a checksum beside the files of a machine, which would be that of the hint before.
+        let sum = (!is_remote(table)).then(|| format!("{table}/metadata/.version-hint.text.crc"));
+        let hint = format!("{table}/metadata/version-hint.text");
+        let removed = sum.iter().chain(gone).try_for_each(|file| self.storage.remove(file));
+        if let Err(error) = self.storage.write(&hint, version.to_string().into()).and(removed) {
+            streamkeeper_dataflow::notice::warn(format_args!("a commit was made, but: {error}"));
+        }
+    }
+}
+
+impl Catalog for Hadoop {
+    fn databases(&self) -> OperatorResult<Vec<String>> {
+        self.storage.list(&self.warehouse, Kind::Directory)
+    }
+
+    fn has_database(&self, database: &str) -> OperatorResult<bool> {
+        self.storage.has_directory(&self.directory(&[database])?)
+    }
+
+    fn create_database(&self, database: &str, properties: &Given) -> OperatorResult<()> {
+        if !properties.is_empty() {
+            return Err(OperatorError::fatal("a database of a Hadoop catalog has no comment and no options"));
+        }
+        let marker = self.directory(&[database, MARKER])?;
+        self.storage.write(&marker, Vec::new())?;
+        if is_remote(&marker) { Ok(()) } else { self.storage.remove(&marker) }
+    }
+
+    fn drop_database(&self, database: &str) -> OperatorResult<()> {
+        let directory = self.directory(&[database])?;
+        let mut left = self.storage.list(&directory, Kind::Directory)?;
+        left.extend(self.storage.list(&directory, Kind::File)?);
+        match left.iter().find(|name| *name != MARKER) {
+            Some(name) => Err(OperatorError::fatal(format!("{directory} is not empty: there is `{name}`"))),
+            None => self.storage.remove_all(&directory),
+        }
+    }
+
+    fn tables(&self, database: &str) -> OperatorResult<Vec<String>> {
+        let mut tables = Vec::new();
+        for name in self.storage.list(&self.directory(&[database])?, Kind::Directory)? {
+            tables.extend(self.newest(&self.directory(&[database, &name])?)?.map(|_| name));
+        }
+        Ok(tables)
+    }
+
+    fn load(&self, database: &str, name: &str) -> OperatorResult<Option<Table>> {
+        let Some(file) = self.newest(&self.directory(&[database, name])?)? else { return Ok(None) };
+        let bytes = self.storage.read(&file)?;
+        let document = match bytes.starts_with(&[0x1f, 0x8b]) {
+            true => {
+                let plain = flate2::read::GzDecoder::new(&*bytes).take(MAX_DOCUMENT_BYTES as u64);
+                serde_json::from_reader(std::io::BufReader::new(plain))
+            }
+            false => serde_json::from_slice(&bytes),
+        };
+        let metadata = document.map_err(|error| error.to_string()).and_then(Metadata::parse);
+        let metadata =
+            metadata.map_err(|why| OperatorError::fatal(format!("{file} cannot be read: {why}")))?;
+        Ok(Some(Table { name: format!("{database}.{name}"), metadata, file, storage: self.storage.clone() }))
+    }
+
+    fn create(&self, database: &str, name: &str, table: &NewTable) -> OperatorResult<bool> {
+        let directory = self.directory(&[database, name])?;
+        if table.location.as_ref().is_some_and(|location| location.trim_end_matches('/') != directory) {
+            return Err(OperatorError::fatal(format!(
+                "a table of a Hadoop catalog has no other 'location' than {directory}"
+            )));
+        }
+        let id = format!("{:032x}", uuid()?);
+        let id = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-");
+        let document = table.document(&id, &directory, SystemClock.now_ms());
+        let is_made = self.newest(&directory)?.is_none() && self.write(&directory, 1, &document)?;
+        if is_made {
+            self.tidy(&directory, 1, &[]);
+        }
+        Ok(is_made)
+    }
+
+    fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()> {
+        self.storage.remove_all(&self.directory(&[database, name])?)
+    }
+
+    fn commit(&self, database: &str, name: &str, base: &Table, update: Update<'_>) -> OperatorResult<bool> {
+        let directory = self.directory(&[database, name])?;
+        let version = version_of(&base.file).ok_or_else(|| base.wrong("its metadata has no number"))? + 1;
+        let (document, mut gone) = base.metadata.updated(update, &base.file, SystemClock.now_ms());
+        // Where old metadata is deleted, the next number may be free again: but then the base is gone as well.
+        if !self.storage.has(&base.file)? || !self.write(&directory, version, &document)? {
+            return Ok(false);
+        }
+        if base.metadata.property("write.metadata.delete-after-commit.enabled") != Some("true") {
+            gone.clear();
+        } else if !self.storage.has(&base.file)? {
+            return Ok(false);
+        }
+        // A table that was copied names the files of its original.
+        let own = |file: &String| Some(format!("{directory}/metadata/{}", file.rsplit('/').next()?));
+        let gone: Vec<String> =
+            gone.iter().filter(|file| version_of(file).is_some()).filter_map(own).collect();
+        self.tidy(&directory, version, &gone);
+        Ok(true)
+    }
+}

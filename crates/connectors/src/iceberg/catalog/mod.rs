@@ -1,0 +1,194 @@
+//! Who knows which tables there are, and the newest metadata of each.
+//!
+//! - `hadoop`: a directory; `rest`: a server
+//!
+//! Invariant: of two commits that build on the same snapshot of a branch, at most one succeeds.
+
+mod hadoop;
+mod rest;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use self::hadoop::Hadoop;
+use self::rest::Rest;
+use super::format::metadata::{NewTable, Update};
+use super::table::Table;
+use crate::connector::Given;
+use crate::declared::{Declared, needless, secret, text};
+use crate::error::ConnectorError;
+use crate::options::Options;
+use crate::table::TableDescriptor;
+
+pub(super) const OPTIONS: &[Declared] = &[
+    text("catalog-type", "required", "`rest` or `hadoop`; or `catalog-impl` with the class of one of them"),
+    text(
+        "warehouse",
+        "required for `hadoop`",
+        "the directory of the databases: a path, `file://…` or `s3://…`. A REST server is asked for the warehouse of this name",
+    ),
+    text("uri", "required for `rest`", "of the server, without `/v1`"),
+    text("default-database", "`default`", "where `USE CATALOG` leads"),
+    text("base-namespace", "none", "the namespace whose namespaces are the databases, with dots"),
+    secret("token", "none", "a bearer token for the server"),
+    secret("credential", "none", "`CLIENT:SECRET`, for which OAuth 2 gives tokens"),
+    text("oauth2-server-uri", "`/v1/oauth/tokens` of the server", "who gives them"),
+    text("scope", "`catalog`", "what they are asked for"),
+    text("prefix", "as the server says", "of the paths of requests"),
+    text("header.*", "none", "headers of all requests"),
+    text("s3.endpoint", "of the process", "this and the next count for this catalog alone"),
+    text("s3.access-key-id", "of the process", ""),
+    secret("s3.secret-access-key", "of the process", ""),
+    secret("s3.session-token", "none", ""),
+    text("s3.path-style-access", "true with an endpoint", ""),
+    text("client.region", "of the process", "or `s3.region`"),
+    needless("io-impl"),
+    needless("cache-enabled"),
+    needless("cache.expiration-interval-ms"),
+    needless("clients"),
+    needless("property-version"),
+];
+
+/// Whether an option says how a catalog is reached, or where a table is in it, and is no property of the table.
+pub(super) fn is_of_catalog(name: &str) -> bool {
+    OPTIONS.iter().any(|option| option.is(name))
+        || ["catalog-", "s3.", "client.", "rest.", "hadoop", "hive"]
+            .iter()
+            .any(|begin| name.starts_with(begin))
+        || matches!(name, "connector" | "schema-id" | "type")
+}
+
+/// Databases and their tables.
+pub(super) trait Catalog: Send + Sync {
+    fn databases(&self) -> OperatorResult<Vec<String>>;
+
+    fn has_database(&self, database: &str) -> OperatorResult<bool>;
+
+    /// There may be one already.
+    fn create_database(&self, database: &str, properties: &Given) -> OperatorResult<()>;
+
+    /// Refuses one that is not empty.
+    fn drop_database(&self, database: &str) -> OperatorResult<()>;
+
+    fn tables(&self, database: &str) -> OperatorResult<Vec<String>>;
+
+    fn load(&self, database: &str, name: &str) -> OperatorResult<Option<Table>>;
+
+    /// False: there is one already.
+    fn create(&self, database: &str, name: &str, table: &NewTable) -> OperatorResult<bool>;
+
+    /// With its files.
+    fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()>;
+
+    /// Changes a table, unless that has changed since it was loaded: then it gives false. After that, as after an error, the change may have been
+    /// made all the same, by a request that was repeated: only the table can tell.
+    fn commit(&self, database: &str, name: &str, base: &Table, update: Update<'_>) -> OperatorResult<bool>;
+}
+
+/// The catalog of these options. Nobody is asked anything yet.
+pub(super) fn of(options: &Given, base_dir: &Path) -> Result<Arc<dyn Catalog>, String> {
+    let get = |name: &str| options.get(name).map(String::as_str);
+    let kind = match get("catalog-impl") {
+        Some("org.apache.iceberg.rest.RESTCatalog") => "rest".to_owned(),
+        Some("org.apache.iceberg.hadoop.HadoopCatalog") => "hadoop".to_owned(),
+        Some(other) => {
+            return Err(format!(
+                "'catalog-impl' = '{other}' is not supported: use 'catalog-type' = 'rest', which Nessie, Polaris, Lakekeeper and others \
+                 serve, or 'hadoop'"
+            ));
+        }
+        None => get("catalog-type").unwrap_or("hive").to_ascii_lowercase(),
+    };
+    let base =
+        get("base-namespace").into_iter().flat_map(|base| base.split('.')).map(str::to_owned).collect();
+    match kind.as_str() {
+        "rest" => Ok(Arc::new(Rest::new(options, base)?)),
+        "hadoop" => Ok(Arc::new(Hadoop::new(options, &base, base_dir)?)),
+        "hive" => Err(
+            "'catalog-type' = 'hive', which is Flink's default, is not supported: a Hive metastore is not spoken to. Use 'catalog-type' = \
+             'rest', which a metastore serves since Hive 4.1, or 'hadoop'"
+                .to_owned(),
+        ),
+        other => Err(format!("'catalog-type' = '{other}' is not supported; 'rest' and 'hadoop' are")),
+    }
+}
+
+/// Where a table of SQL is.
+#[derive(Clone)]
+pub(super) struct Place {
+    catalog: Arc<dyn Catalog>,
+    pub(super) database: String,
+    pub(super) name: String,
+    /// The schema whose names the table of SQL has.
+    pub(super) schema: Option<i32>,
+}
+
+impl Place {
+    pub(super) fn of(table: &TableDescriptor, options: &Options<'_>) -> Result<Self, ConnectorError> {
+        let wrong = |why| ConnectorError::invalid(format!("table `{}`: {why}", table.name));
+        let catalog = of(&options.rest(), &table.base_dir).map_err(wrong)?;
+        // Any name may be a property's, so that a slip would go unnoticed.
+        let letters = |name: &str| name.to_ascii_lowercase().replace(['-', '_', '.'], "");
+        for known in
+            super::CONNECTOR.options.iter().copied().flatten().filter(|known| !known.name.ends_with('*'))
+        {
+            if let Some(near) =
+                table.options.keys().find(|name| *name != known.name && letters(name) == letters(known.name))
+            {
+                options.warn(format_args!("'{near}' is no option; did you mean '{}'?", known.name));
+            }
+        }
+        let mut own = table.name.splitn(3, '.').skip(1);
+        let mut name = |option| {
+            let own = own.next();
+            options.get(option).or(own).map_or_else(|| options.required(option), Ok).map(str::to_owned)
+        };
+        let (database, name) = (name("catalog-database")?, name("catalog-table")?);
+        Ok(Self { catalog, database, name, schema: options.number("schema-id")? })
+    }
+
+    /// Another table of the same catalog.
+    pub(super) fn beside(&self, database: &str, name: &str) -> Self {
+        Self { database: database.to_owned(), name: name.to_owned(), ..self.clone() }
+    }
+
+    /// For a person.
+    pub(super) fn description(&self) -> String {
+        format!("iceberg {}.{}", self.database, self.name)
+    }
+
+    pub(super) fn load(&self) -> OperatorResult<Table> {
+        self.catalog.load(&self.database, &self.name)?.ok_or_else(|| {
+            OperatorError::fatal(format!(
+                "the Iceberg catalog has no table `{}.{}`; a table of the connector is made by the first INSERT",
+                self.database, self.name
+            ))
+        })
+    }
+
+    /// Makes the table and its database, unless they are there.
+    pub(super) fn load_or_create(
+        &self,
+        new: impl FnOnce() -> Result<NewTable, String>,
+    ) -> OperatorResult<Table> {
+        if let Some(table) = self.catalog.load(&self.database, &self.name)? {
+            return Ok(table);
+        }
+        // A catalog has told of it, so somebody has dropped it since.
+        if self.schema.is_none() {
+            let new = new().map_err(|why| OperatorError::fatal(format!("{}: {why}", self.description())))?;
+            if !self.catalog.has_database(&self.database)? {
+                self.catalog.create_database(&self.database, &Given::new())?;
+            }
+            self.catalog.create(&self.database, &self.name, &new)?;
+        }
+        self.load()
+    }
+
+    /// As [`Catalog::commit`].
+    pub(super) fn commit(&self, base: &Table, update: Update<'_>) -> OperatorResult<bool> {
+        self.catalog.commit(&self.database, &self.name, base, update)
+    }
+}

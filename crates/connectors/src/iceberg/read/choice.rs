@@ -1,0 +1,141 @@
+//! Which snapshots are read, by a table's options (pure).
+
+use super::super::format::metadata::{MAIN, Metadata, Snapshot};
+use crate::error::ConnectorError;
+use crate::options::Options;
+
+pub(super) const STRATEGIES: &[&str] = &[
+    "TABLE_SCAN_THEN_INCREMENTAL",
+    "INCREMENTAL_FROM_LATEST_SNAPSHOT",
+    "INCREMENTAL_FROM_LATEST_SNAPSHOT_EXCLUSIVE",
+    "INCREMENTAL_FROM_EARLIEST_SNAPSHOT",
+    "INCREMENTAL_FROM_SNAPSHOT_ID",
+    "INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP",
+];
+
+/// A snapshot, as an option names it.
+#[derive(Debug, Clone)]
+enum Named {
+    Id(i64),
+    Reference(String),
+    /// The one that was the table then.
+    AsOf(i64),
+    /// The first one from then on.
+    Since(i64),
+    Earliest,
+}
+
+/// Where the rows begin.
+#[derive(Debug, Clone)]
+enum Start {
+    /// With all that the last snapshot has.
+    Whole,
+    With(Named),
+    Behind(Named),
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Choice {
+    pub(super) branch: String,
+    start: Start,
+    /// `None`: where the branch is.
+    end: Option<Named>,
+}
+
+/// The same in a table. Without a snapshot a table is empty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Span {
+    Whole(Option<i64>),
+    /// What was appended behind the one, up to the other.
+    Between(Option<i64>, Option<i64>),
+}
+
+impl Choice {
+    pub(super) fn of(table: &str, options: &Options<'_>, streams: bool) -> Result<Self, ConnectorError> {
+        let wrong = |why: &str| ConnectorError::invalid(format!("table `{table}`: {why}"));
+        let given = |names: &[&'static str]| -> Vec<&str> {
+            names.iter().copied().filter(|name| options.get(name).is_some()).collect()
+        };
+        let named = |names: &[&str]| match *names {
+            [] => Ok(None),
+            [name] if name.ends_with("tag") => Ok(Some(Named::Reference(options.required(name)?.to_owned()))),
+            [name @ "as-of-timestamp"] => Ok(options.number(name)?.map(Named::AsOf)),
+            [name @ "start-snapshot-timestamp"] => Ok(options.number(name)?.map(Named::Since)),
+            [name] => Ok(options.number(name)?.map(Named::Id)),
+            _ => Err(wrong(&format!("give only one of '{}'", names.join("', '")))),
+        };
+        let first = named(&given(&["start-snapshot-id", "start-tag", "start-snapshot-timestamp"]))?;
+        let ends = given(&["snapshot-id", "as-of-timestamp", "tag", "end-snapshot-id", "end-tag"]);
+        let end = named(&ends)?;
+        let branch = options.get("branch").unwrap_or(MAIN).to_owned();
+        if let Some(end) = ends.first() {
+            if streams {
+                return Err(wrong(&format!("'streaming' has no end, and does not go with '{end}'")));
+            }
+            if end.starts_with("end-") != first.is_some() {
+                return Err(wrong(&format!(
+                    "'{end}' does not fit: read one snapshot, or from 'start-snapshot-id' to 'end-snapshot-id'"
+                )));
+            }
+            if branch != MAIN && first.is_none() {
+                return Err(wrong(&format!("give only one of 'branch', '{end}'")));
+            }
+        }
+        let strategy = options.get("starting-strategy").filter(|_| streams);
+        let number = strategy.map(|given| {
+            let number = STRATEGIES.iter().position(|known| known.eq_ignore_ascii_case(given));
+            number.ok_or_else(|| {
+                options.invalid("starting-strategy", given, &format!("one of {}", STRATEGIES.join(", ")))
+            })
+        });
+        let start = match (number.transpose()?, first) {
+            (None | Some(0), None) => Start::Whole,
+            (Some(1), None) => Start::With(Named::Reference(branch.clone())),
+            (Some(2), None) => Start::Behind(Named::Reference(branch.clone())),
+            (Some(3), None) => Start::With(Named::Earliest),
+            (Some(4), Some(first @ (Named::Id(_) | Named::Reference(_))))
+            | (None | Some(5), Some(first @ Named::Since(_))) => Start::With(first),
+            (None, Some(first)) => Start::Behind(first),
+            _ => {
+                return Err(wrong(
+                    "'start-snapshot-id' belongs to 'starting-strategy' = 'INCREMENTAL_FROM_SNAPSHOT_ID', 'start-snapshot-timestamp' to \
+                     'INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP', and neither to the others",
+                ));
+            }
+        };
+        Ok(Self { branch, start, end })
+    }
+
+    pub(super) fn span(&self, table: &Metadata) -> Result<Span, String> {
+        let reference = |name: &str| match table.reference(name) {
+            None if name != MAIN => Err(format!("there is no branch or tag '{name}'")),
+            found => Ok(found),
+        };
+        let head = reference(&self.branch)?;
+        let find = |named: &Named| -> Result<Option<&Snapshot>, String> {
+            let id = match named {
+                Named::Id(id) => Some(*id),
+                Named::Reference(name) => reference(name)?,
+                Named::AsOf(time_ms) => {
+                    Some(table.as_of(*time_ms).ok_or(format!("it had no snapshot at {time_ms}"))?)
+                }
+                Named::Earliest => return Ok(table.ancestors(head).last()),
+                Named::Since(time_ms) => {
+                    let first = table.ancestors(head).take_while(|s| s.time_ms >= *time_ms).last();
+                    Some(first.ok_or(format!("it has no snapshot from {time_ms} on"))?.id)
+                }
+            };
+            id.map(|id| table.snapshot(id)).transpose()
+        };
+        let end = self.end.as_ref().map_or(Ok(head), |end| Ok::<_, String>(find(end)?.map(|s| s.id)))?;
+        let behind = match &self.start {
+            Start::Whole => return Ok(Span::Whole(end)),
+            Start::With(named) => find(named)?.and_then(|snapshot| snapshot.parent),
+            // It may have expired itself.
+            Start::Behind(Named::Id(id)) => Some(*id),
+            Start::Behind(named) => find(named)?.map(|snapshot| snapshot.id),
+        };
+        table.between(behind, end)?;
+        Ok(Span::Between(behind, end))
+    }
+}

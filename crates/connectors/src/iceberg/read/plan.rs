@@ -1,0 +1,168 @@
+//! Which files are read for a query.
+//!
+//! Invariant: the same snapshot gives the same files in the same order, less those that a query's filters leave out.
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::{OperatorResult, notice};
+
+use super::super::format::literal::Partition;
+use super::super::format::manifest::{Entry, File, Status};
+use super::super::format::metadata::Snapshot;
+use super::super::format::prune::Range;
+use super::super::format::schema::Column;
+use super::super::table::Table;
+use super::Wish;
+use super::choice::Span;
+use crate::filter::Filter;
+use crate::schema::Field;
+
+/// Files that one query reads: each is in its checkpoints until it has been read.
+const MAX_FILES: usize = 1_000_000;
+/// Of one file.
+const MAX_PARTS: u64 = 1_000;
+
+/// A file of rows, or a part of it. Checkpoints hold it, by the order of its fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Task {
+    pub(super) path: String,
+    bytes: u64,
+    pub(super) spec: i32,
+    pub(super) partition: Partition,
+    pub(super) sequence: i64,
+    /// The snapshot whose deletes count, if it has any.
+    pub(super) deletes: Option<i64>,
+    /// Which of how many equal shares of its row groups.
+    pub(super) part: (usize, usize),
+}
+
+/// A table, and what a query's columns are in it.
+pub(super) struct Scan {
+    pub(super) table: Table,
+    /// Those that are read: as they are declared, and as they are stored.
+    pub(super) columns: Vec<(Field, Column)>,
+    /// By indices into `columns`.
+    pub(super) filters: Vec<Filter>,
+    ranges: Vec<Range>,
+}
+
+impl Task {
+    pub(super) fn parts(self, most_bytes: u64) -> impl Iterator<Item = Self> {
+        let count = self.bytes.div_ceil(most_bytes).clamp(1, MAX_PARTS) as usize;
+        (0..count).map(move |at| Self { part: (at, count), ..self.clone() })
+    }
+
+    /// Where it stands among those of a snapshot. With deletes a partition is read in one go, since they are kept for one at a time.
+    pub(super) fn order(&self) -> (Option<(i32, &Partition)>, i64, &str) {
+        (self.deletes.map(|_| (self.spec, &self.partition)), self.sequence, &self.path)
+    }
+}
+
+/// Refuses a file that cannot be read.
+pub(super) fn check_readable(table: &Table, file: &File) -> OperatorResult<()> {
+    let why = match file.format.to_ascii_uppercase().as_str() {
+        "PARQUET" if file.key_metadata.is_none() => return Ok(()),
+        "PARQUET" => "is encrypted, which is not supported".to_owned(),
+        "PUFFIN" => "has deletion vectors of format version 3, which are not supported: compact the table (rewrite_data_files), and let \
+                     its writers use copy-on-write"
+            .to_owned(),
+        other => format!(
+            "is {other}, and only Parquet is read: set the table's 'write.format.default' to 'parquet' and rewrite it (rewrite_data_files)"
+        ),
+    };
+    Err(table.wrong(format!("{} {why}", file.path)))
+}
+
+impl Scan {
+    /// Loads the table.
+    pub(super) fn new(wish: &Wish) -> OperatorResult<Self> {
+        let table = wish.place.load()?;
+        let schema = table.schema(wish.place.schema);
+        let fields = wish.projection.iter().map(|at| &wish.columns[*at]);
+        let columns = fields.map(|field| Ok((field.clone(), table.declared(schema, field)?.clone())));
+        let columns: Vec<_> = columns.collect::<OperatorResult<_>>()?;
+        let of_read = |filter: &Filter| {
+            Some(Filter {
+                column: wish.projection.iter().position(|at| *at == filter.column)?,
+                ..filter.clone()
+            })
+        };
+        let filters: Vec<Filter> = wish.filters.iter().filter_map(of_read).collect();
+        let ranges =
+            filters.iter().filter_map(|filter| Range::of(filter, &columns[filter.column].1)).collect();
+        Ok(Self { table, columns, filters, ranges })
+    }
+
+    pub(super) fn tasks_of(&self, span: Span) -> OperatorResult<Vec<Task>> {
+        let mut tasks = Vec::new();
+        match span {
+            Span::Whole(None) => {}
+            Span::Whole(Some(id)) => tasks = self.tasks(self.table.snapshot(id)?, true)?,
+            Span::Between(from, to) => {
+                for snapshot in self.table.metadata.between(from, to).map_err(|why| self.table.wrong(why))? {
+                    tasks.extend(self.tasks(snapshot, false)?);
+                    self.check_count(&tasks)?;
+                }
+            }
+        }
+        Ok(tasks)
+    }
+
+    /// The files that a snapshot has, or else those that it has appended.
+    pub(super) fn tasks(&self, snapshot: &Snapshot, is_whole: bool) -> OperatorResult<Vec<Task>> {
+        let table = &self.table;
+        if !is_whole && snapshot.operation() != "append" {
+            // One that replaces files leaves the rows as they are.
+            if snapshot.operation() != "replace" {
+                notice::warn(format_args!(
+                    "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are left out, with the rows \
+                     that they add: only appended rows are followed",
+                    table.name
+                ));
+            }
+            return Ok(Vec::new());
+        }
+        let manifests = table.manifests(snapshot)?;
+        let has_deletes = is_whole && manifests.iter().any(|m| m.has_deletes && m.has_live_files());
+        let mut tasks = Vec::new();
+        for manifest in manifests.iter().filter(|m| !m.has_deletes && (is_whole || m.snapshot == snapshot.id))
+        {
+            let spec = table.metadata.spec_of(manifest.spec).map_err(|why| table.wrong(why))?;
+            if !self.ranges.iter().all(|range| range.may_be_listed(manifest, spec)) {
+                continue;
+            }
+            let mut readable = Ok(());
+            table.live(manifest, |Entry { status, snapshot: by, sequence, file, .. }| {
+                let is_of_it = is_whole || status == Status::Added && by == snapshot.id;
+                if is_of_it
+                    && readable.is_ok()
+                    && self.ranges.iter().all(|range| range.may_be_in(&file, spec))
+                {
+                    readable = check_readable(table, &file);
+                    let File { path, bytes, spec, partition, .. } = file;
+                    let deletes = has_deletes.then_some(snapshot.id);
+                    tasks.push(Task {
+                        path,
+                        bytes: bytes.unsigned_abs(),
+                        spec,
+                        partition,
+                        sequence,
+                        deletes,
+                        part: (0, 1),
+                    });
+                }
+            })?;
+            readable.and_then(|()| self.check_count(&tasks))?;
+        }
+        tasks.sort_by(|one, other| one.order().cmp(&other.order()));
+        Ok(tasks)
+    }
+
+    fn check_count(&self, tasks: &[Task]) -> OperatorResult<()> {
+        match tasks.len() {
+            ..=MAX_FILES => Ok(()),
+            _ => Err(self.table.wrong(format!(
+                "more than {MAX_FILES} files would be read: ask for fewer partitions, or compact it (rewrite_data_files)"
+            ))),
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Splits, and their reader. Where the rows end, a split is a file or a part of one. Of a stream it is a share of the files of all snapshots to
+//! come, by the hash of their paths.
+//!
+//! Invariant: a split says which rows were given, whatever filters the query has after a restore.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use arrow::array::{RecordBatch, RecordBatchOptions};
+use arrow::compute::filter_record_batch;
+use arrow::datatypes::SchemaRef;
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
+use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Wish;
+use super::choice::Span;
+use super::deletes::Deletes;
+use super::plan::{Scan, Task};
+use super::rows::Rows;
+use crate::schema::{Field, to_arrow_schema};
+
+/// What a split is. Checkpoints hold it, by the order of its variants and fields.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum Work {
+    /// With the position in it, once it is begun.
+    File(Task, Option<u64>),
+    Follow(Follow),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Follow {
+    share: u64,
+    shares: u64,
+    /// The last snapshot that was read to its end.
+    behind: Option<i64>,
+    /// The one that is being read, and whether all its files are, or those that it has appended.
+    within: Option<(i64, bool)>,
+    /// The last of these files that was begun, and the position in it.
+    at: Option<(Task, u64)>,
+}
+
+impl Follow {
+    pub(super) fn new(span: Span, share: u64, shares: u64) -> Self {
+        let (behind, within) = match span {
+            Span::Whole(snapshot) => (None, snapshot.map(|id| (id, true))),
+            Span::Between(behind, _) => (behind, None),
+        };
+        Self { share, shares, behind, within, at: None }
+    }
+}
+
+impl Work {
+    /// `table`: its UUID.
+    pub(super) fn split(&self, id: String, table: &str) -> OperatorResult<Split> {
+        let payload = postcard::to_allocvec(&(table, self));
+        let payload = payload.map_err(|e| OperatorError::fatal(format!("cannot store a split: {e}")))?;
+        Ok(Split { id, payload, watermark: MIN_WATERMARK })
+    }
+}
+
+pub(super) struct Reader {
+    files: Files,
+    splits: VecDeque<Active>,
+}
+
+/// Reads files, for all splits of a reader.
+struct Files {
+    wish: Arc<Wish>,
+    schema: SchemaRef,
+    /// As the table was when it was last looked at.
+    scan: Option<Scan>,
+    deletes: Option<Deletes>,
+}
+
+struct Active {
+    id: String,
+    table: String,
+    work: Work,
+    rows: Option<Rows>,
+    /// Of a stream: the files that are left of its snapshot, once they are known; the snapshots behind that; and when to look for more.
+    tasks: Option<VecDeque<Task>>,
+    snapshots: VecDeque<i64>,
+    due_ms: Timestamp,
+}
+
+enum Step {
+    Rows(RecordBatch),
+    /// Something was done that gave no rows.
+    On,
+    Wait(Timestamp),
+    End,
+}
+
+impl Files {
+    fn scan(&mut self, table: &str) -> OperatorResult<&Scan> {
+        let scan = match self.scan.take() {
+            Some(scan) => scan,
+            None => Scan::new(&self.wish)?,
+        };
+        scan.table.check_same(table)?;
+        Ok(self.scan.insert(scan))
+    }
+
+    /// The next rows of a task that are not deleted, which may be none; `None` at its end.
+    fn read(
+        &mut self,
+        (table, task): (&str, &Task),
+        rows: &mut Option<Rows>,
+        position: Option<u64>,
+    ) -> OperatorResult<Option<RecordBatch>> {
+        let (known, schema) = (self.deletes.take(), self.schema.clone());
+        let scan = self.scan(table)?;
+        let mut deletes = match task.deletes {
+            Some(snapshot) if known.as_ref().is_none_or(|known| known.snapshot != snapshot) => {
+                Some(Deletes::of(&scan.table, snapshot)?)
+            }
+            Some(_) => known,
+            None => None,
+        };
+        deletes.iter_mut().try_for_each(|deletes| deletes.turn_to(&scan.table, task))?;
+        let rows = match rows {
+            Some(rows) => rows,
+            None => {
+                let mut columns = scan.columns.clone();
+                columns.extend(deletes.iter().flat_map(|deletes| deletes.columns(task)));
+                rows.insert(Rows::of_task(&scan.table, task, (&columns, &scan.filters), position)?)
+            }
+        };
+        self.deletes = deletes;
+        let Some(mut chunk) = rows.next()? else { return Ok(None) };
+        let width = schema.fields().len();
+        let kept = self.deletes.as_ref().map(|deletes| deletes.kept(task, &chunk, width)).transpose()?;
+        chunk.columns.truncate(width);
+        let options = RecordBatchOptions::new().with_row_count(Some(chunk.rows));
+        let batch = RecordBatch::try_new_with_options(schema, chunk.columns, &options)?;
+        Ok(Some(match kept {
+            Some(kept) => filter_record_batch(&batch, &kept)?,
+            None => batch,
+        }))
+    }
+}
+
+impl Active {
+    fn step(&mut self, files: &mut Files, now_ms: Timestamp) -> OperatorResult<Step> {
+        let follow = match &mut self.work {
+            Work::Follow(follow) => follow,
+            Work::File(task, position) => {
+                let batch = files.read((&self.table, task), &mut self.rows, *position)?;
+                *position = self.rows.as_ref().map(Rows::position);
+                return Ok(batch.map_or(Step::End, Step::Rows));
+            }
+        };
+        let Some((snapshot, is_whole)) = follow.within else {
+            follow.within = self.snapshots.pop_front().map(|id| (id, false));
+            if follow.within.is_none() {
+                if now_ms < self.due_ms {
+                    return Ok(Step::Wait(self.due_ms));
+                }
+                let interval = files.wish.interval.ok_or_else(|| {
+                    OperatorError::fatal("the job's state is that of a stream, but the table is read without 'streaming' = 'true'")
+                })?;
+                self.due_ms =
+                    now_ms.saturating_add(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1));
+                self.snapshots = files.snapshots_behind(&self.table, follow.behind)?;
+            }
+            return Ok(Step::On);
+        };
+        let Some(tasks) = &mut self.tasks else {
+            let scan = files.scan(&self.table)?;
+            let mut tasks = scan.tasks(scan.table.snapshot(snapshot)?, is_whole)?;
+            tasks.retain(|task| {
+                xxh3_64(task.path.as_bytes()) % follow.shares.max(1) == follow.share
+                    && follow.at.as_ref().is_none_or(|(at, _)| at.order() <= task.order())
+            });
+            self.tasks = Some(tasks.into());
+            return Ok(Step::On);
+        };
+        let Some(task) = tasks.front() else {
+            (follow.behind, follow.within, follow.at, self.tasks) = (Some(snapshot), None, None, None);
+            return Ok(Step::On);
+        };
+        let position =
+            follow.at.as_ref().filter(|(at, _)| at.path == task.path).map(|(_, position)| *position);
+        let batch = files.read((&self.table, task), &mut self.rows, position)?;
+        follow.at = self.rows.as_ref().map(|rows| (task.clone(), rows.position()));
+        if batch.is_none() {
+            self.rows = None;
+            tasks.pop_front();
+        }
+        Ok(batch.map_or(Step::On, Step::Rows))
+    }
+}
+
+impl Files {
+    /// Looks at the table anew. The columns stay those that they were, whatever they are called now.
+    fn snapshots_behind(&mut self, uuid: &str, behind: Option<i64>) -> OperatorResult<VecDeque<i64>> {
+        if let Some(scan) = &mut self.scan {
+            scan.table = self.wish.place.load()?;
+        }
+        let wish = self.wish.clone();
+        let table = &self.scan(uuid)?.table;
+        let found = table.metadata.between(behind, table.metadata.reference(&wish.choice.branch));
+        let advice = "Start the job without its state, at another 'start-snapshot-id'";
+        Ok(found
+            .map_err(|why| table.wrong(format!("{why}. {advice}")))?
+            .iter()
+            .map(|snapshot| snapshot.id)
+            .collect())
+    }
+}
+
+impl Reader {
+    pub(super) fn new(wish: Arc<Wish>) -> Self {
+        let fields: Vec<Field> = wish.projection.iter().map(|at| wish.columns[*at].clone()).collect();
+        let files = Files { schema: to_arrow_schema(&fields), wish, scan: None, deletes: None };
+        Self { files, splits: VecDeque::new() }
+    }
+}
+
+impl SourceReader<RecordBatch> for Reader {
+    fn add_split(&mut self, split: Split) -> OperatorResult<()> {
+        let (table, work) = postcard::from_bytes(&split.payload).map_err(|e| {
+            OperatorError::fatal(format!("the checkpoint holds no split of an Iceberg table: {e}"))
+        })?;
+        if matches!(work, Work::File(..)) && self.files.wish.interval.is_some() {
+            return Err(OperatorError::fatal(
+                "the job's state is that of one snapshot, but the table is read with 'streaming' = 'true': start it without its state",
+            ));
+        }
+        let (rows, tasks, snapshots) = (None, None, VecDeque::new());
+        self.splits.push_back(Active {
+            id: split.id,
+            table,
+            work,
+            rows,
+            tasks,
+            snapshots,
+            due_ms: Timestamp::MIN,
+        });
+        Ok(())
+    }
+
+    fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
+        let mut due_ms: Option<Timestamp> = None;
+        for _ in 0..self.splits.len() {
+            let active = &mut self.splits[0];
+            let step = active.step(&mut self.files, now_ms)?;
+            let split = active.id.clone();
+            // A split has its turn to the end of a file or snapshot, so that few files are open.
+            if active.rows.is_none() && active.tasks.is_none() && matches!(active.work, Work::Follow(_)) {
+                self.splits.rotate_left(1);
+            }
+            match step {
+                Step::Rows(batch) if batch.num_rows() > 0 => return Ok(Poll::Batch { split, batch }),
+                Step::Rows(_) | Step::On => return Ok(Poll::WaitUntil(now_ms)),
+                Step::Wait(until) => due_ms = Some(due_ms.map_or(until, |due| due.min(until))),
+                Step::End => {
+                    self.splits.pop_front();
+                    return Ok(Poll::SplitEnd(split));
+                }
+            }
+        }
+        Ok(due_ms.map_or(Poll::NeedSplit, Poll::WaitUntil))
+    }
+
+    fn has_unread(&self, split: &str) -> bool {
+        self.splits.iter().filter(|active| active.id == split).any(|active| match &active.work {
+            Work::File(..) => true,
+            Work::Follow(follow) => follow.within.is_some() || !active.snapshots.is_empty(),
+        })
+    }
+
+    fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
+        self.splits.iter().map(|active| active.work.split(active.id.clone(), &active.table)).collect()
+    }
+}

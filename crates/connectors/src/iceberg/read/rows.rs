@@ -1,0 +1,197 @@
+//! The rows of a Parquet file as those of its table: columns are found by their ids, whatever they were called when it was written.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayData, ArrayRef, RecordBatch, UInt32Array, make_array};
+use arrow::compute::take;
+use arrow::datatypes::{DataType as ArrowType, FieldRef};
+use arrow::error::ArrowError;
+use parquet::arrow::{PARQUET_FIELD_ID_META_KEY, parquet_to_arrow_schema};
+use serde_json::Value;
+use streamkeeper_dataflow::OperatorResult;
+
+use super::super::format::literal::Literal;
+use super::super::format::partition::Transform;
+use super::super::format::schema::{Column, items};
+use super::super::storage::shown;
+use super::super::table::Table;
+use super::plan::Task;
+use crate::filter::Filter;
+use crate::formats::BATCH_ROWS;
+use crate::formats::parquet::{ParquetFile, ParquetOptions, ParquetRows, Wanted, held};
+use crate::schema::{DataType, Field, TypeKind};
+
+/// The name of a column that no file has.
+const ABSENT: &str = "\0";
+
+/// Rows, and the place of the first one in its file.
+pub(super) struct Chunk {
+    pub(super) columns: Vec<ArrayRef>,
+    pub(super) rows: usize,
+    pub(super) first: u64,
+}
+
+pub(super) struct Rows {
+    rows: ParquetRows,
+    /// Of each column its type, and the value of all rows if only the partition tells it.
+    columns: Vec<(ArrowType, Option<ArrayRef>)>,
+}
+
+/// What a level of a file's schema has, and what the table's name mapping says of that level.
+#[derive(Clone, Copy)]
+struct Level<'a> {
+    fields: &'a [FieldRef],
+    mapping: &'a Value,
+}
+
+impl<'a> Level<'a> {
+    /// Files that were added to a table, not written for it, have no ids.
+    fn find(self, column: &Column) -> Option<&'a FieldRef> {
+        let id = |field: &FieldRef| field.metadata().get(PARQUET_FIELD_ID_META_KEY)?.parse::<i32>().ok();
+        self.fields.iter().find(|field| match id(field) {
+            Some(id) => id == column.id,
+            None if self.mapping.is_null() => *field.name() == column.name,
+            None => items(&self.mapped(column)["names"]).iter().any(|name| name == field.name()),
+        })
+    }
+
+    fn mapped(self, column: &Column) -> &'a Value {
+        items(self.mapping).iter().find(|mapped| mapped["field-id"] == column.id).unwrap_or(&Value::Null)
+    }
+
+    /// A declared column with the names that the file has for it and its fields.
+    fn field(self, declared: &Field, column: &Column) -> Result<Field, String> {
+        match self.find(column) {
+            Some(found) => Ok(Field::new(found.name(), self.within(&declared.data_type, column, found)?)),
+            None if column.has_default => Err(format!(
+                "column `{}` has an initial default of format version 3, which is not supported: rewrite the files that lack it \
+                 (rewrite_data_files)",
+                column.name
+            )),
+            None => Ok(Field::new(ABSENT, declared.data_type.clone())),
+        }
+    }
+
+    fn within(self, declared: &DataType, column: &Column, found: &'a FieldRef) -> Result<DataType, String> {
+        let fields: &[FieldRef] = match found.data_type() {
+            ArrowType::Struct(fields) => fields,
+            ArrowType::List(item) => std::slice::from_ref(item),
+            ArrowType::Map(entries, _) => match entries.data_type() {
+                ArrowType::Struct(fields) => fields,
+                _ => &[],
+            },
+            _ => &[],
+        };
+        let (level, columns) =
+            (Level { fields, mapping: &self.mapped(column)["fields"] }, column.data_type.inner());
+        let part = |at: usize, declared: &DataType| match columns.get(at).zip(fields.get(at)) {
+            Some((column, found)) => level.within(declared, column, found).map(Box::new),
+            None => Ok(Box::new(declared.clone())),
+        };
+        let kind = match &declared.kind {
+            TypeKind::Array(item) => TypeKind::Array(part(0, item)?),
+            TypeKind::Multiset(item) => TypeKind::Multiset(part(0, item)?),
+            TypeKind::Map(key, value) => TypeKind::Map(part(0, key)?, part(1, value)?),
+            TypeKind::Row(declared) => {
+                let field = |field: &Field| match columns.iter().find(|column| column.name == field.name) {
+                    Some(column) => level.field(field, column),
+                    None => Ok(Field::new(ABSENT, field.data_type.clone())),
+                };
+                TypeKind::Row(declared.iter().map(field).collect::<Result<_, _>>()?)
+            }
+            other => other.clone(),
+        };
+        Ok(DataType { kind, nullable: declared.nullable })
+    }
+}
+
+impl Rows {
+    /// All rows of a file of deletes.
+    pub(super) fn whole(table: &Table, location: &str, columns: &[(Field, Column)]) -> OperatorResult<Self> {
+        Self::open(table, location, (columns, &[]), None)
+    }
+
+    /// The rows of a task from a position on, less some that no filter lets pass.
+    pub(super) fn of_task(
+        table: &Table,
+        task: &Task,
+        wanted: (&[(Field, Column)], &[Filter]),
+        position: Option<u64>,
+    ) -> OperatorResult<Self> {
+        Self::open(table, &task.path, wanted, Some((task, position)))
+    }
+
+    fn open(
+        table: &Table,
+        location: &str,
+        (columns, filters): (&[(Field, Column)], &[Filter]),
+        task: Option<(&Task, Option<u64>)>,
+    ) -> OperatorResult<Self> {
+        let wrong = |why: &dyn std::fmt::Display| table.wrong(format!("{location}: {why}"));
+        let file = ParquetFile::open(&table.storage.path(location)?).map_err(|error| shown(&error))?;
+        let schema = parquet_to_arrow_schema(file.schema(), None).map_err(|error| wrong(&error))?;
+        let mapping =
+            table.metadata.property("schema.name-mapping.default").map(serde_json::from_str::<Value>);
+        let mapping =
+            mapping.transpose().map_err(|error| wrong(&format!("the name mapping is wrong: {error}")))?;
+        let level = Level { fields: schema.fields(), mapping: mapping.as_ref().unwrap_or(&Value::Null) };
+        let (mut stored, mut made) = (Vec::new(), Vec::new());
+        for (declared, column) in columns {
+            let field = level.field(declared, column).map_err(|why| wrong(&why))?;
+            let constant =
+                task.filter(|_| field.name == ABSENT).and_then(|(task, _)| of_partition(table, task, column));
+            let constant = constant.map(|value| held(&value, &declared.data_type)).transpose();
+            made.push((declared.data_type.to_arrow(), constant.map_err(|error| wrong(&error))?));
+            stored.push(field);
+        }
+        let ((part, parts), position) = task.map_or(((0, 1), None), |(task, position)| (task.part, position));
+        let groups = file.row_group_bytes().count();
+        let groups = (part * groups / parts.max(1), Some((part + 1) * groups / parts.max(1)));
+        let wanted =
+            Wanted { columns: stored, options: ParquetOptions::for_all(), filters: filters.to_vec() };
+        let rows =
+            ParquetRows::of(file, Arc::new(wanted), groups, position).map_err(|error| shown(&error))?;
+        Ok(Self { rows, columns: made })
+    }
+
+    /// How many rows of the file are behind.
+    pub(super) fn position(&self) -> u64 {
+        self.rows.position()
+    }
+
+    pub(super) fn next(&mut self) -> OperatorResult<Option<Chunk>> {
+        let batch: Option<RecordBatch> = self.rows.next(BATCH_ROWS).map_err(|error| shown(&error))?;
+        let Some(batch) = batch else { return Ok(None) };
+        let rows = batch.num_rows();
+        let column =
+            |(read, (data_type, constant)): (&ArrayRef, &(ArrowType, Option<ArrayRef>))| match constant {
+                Some(value) => take(value, &UInt32Array::from(vec![0; rows]), None),
+                None if read.data_type() == data_type => Ok(read.clone()),
+                None => renamed(read.to_data(), data_type).map(make_array),
+            };
+        let columns = batch.columns().iter().zip(&self.columns).map(column).collect::<Result<_, _>>()?;
+        Ok(Some(Chunk { columns, rows, first: self.position() - rows as u64 }))
+    }
+}
+
+/// The value that all rows of a partition have in a column.
+fn of_partition(table: &Table, task: &Task, column: &Column) -> Option<ArrayRef> {
+    let fields = table.metadata.spec_of(task.spec).ok()?.fields.iter();
+    let mut values = fields.zip(&task.partition);
+    let (_, value): (_, &Literal<'_>) =
+        values.find(|(field, _)| field.source == column.id && field.transform == Transform::Identity)?;
+    value.to_array(&column.data_type)
+}
+
+/// The same values under a type that differs in the names of its fields.
+fn renamed(data: ArrayData, to: &ArrowType) -> Result<ArrayData, ArrowError> {
+    let fields: &[FieldRef] = match to {
+        ArrowType::Struct(fields) => fields,
+        ArrowType::List(field) | ArrowType::Map(field, _) => std::slice::from_ref(field),
+        _ => return Ok(data),
+    };
+    let children =
+        data.child_data().iter().zip(fields).map(|(child, field)| renamed(child.clone(), field.data_type()));
+    let children = children.collect::<Result<_, _>>()?;
+    data.into_builder().data_type(to.clone()).child_data(children).build()
+}

@@ -1,0 +1,184 @@
+//! The catalog of `'type' = 'iceberg'`: what statements see of an Iceberg catalog, and do to it.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use streamkeeper_dataflow::OperatorError;
+
+use super::catalog::{self, Catalog, is_of_catalog};
+use super::format::metadata::{NewTable, Update};
+use super::format::partition::Transform;
+use super::read::snapshots;
+use super::write::check_format;
+use crate::catalog::{Change, ExternalCatalog, ExternalTable};
+use crate::connector::Given;
+use crate::error::ConnectorError;
+
+/// How often a change of properties is tried while others commit.
+const ATTEMPTS: usize = 20;
+
+struct IcebergCatalog {
+    catalog: Arc<dyn Catalog>,
+    default_database: String,
+    /// What each table has, to be reached without the session.
+    options: Given,
+}
+
+fn told(error: OperatorError) -> ConnectorError {
+    ConnectorError::invalid(error.to_string())
+}
+
+/// Makes sure that the catalog can be reached.
+pub(crate) fn open_catalog(
+    name: &str,
+    given: &Given,
+    base_dir: &Path,
+) -> Result<Arc<dyn ExternalCatalog>, ConnectorError> {
+    let catalog = catalog::of(given, base_dir).map_err(ConnectorError::invalid)?;
+    let mut options = given.clone();
+    let default_database = options.remove("default-database").unwrap_or_else(|| "default".to_owned());
+    catalog.has_database(&default_database).map_err(told)?;
+    options.retain(|option, _| !matches!(option.as_str(), "type" | "property-version"));
+    options.extend(
+        [("connector", "iceberg"), ("catalog-name", name)].map(|(key, value)| (key.into(), value.into())),
+    );
+    Ok(Arc::new(IcebergCatalog { catalog, default_database, options }))
+}
+
+impl IcebergCatalog {
+    /// The options by which the connector finds a table, and its columns.
+    fn way_to(&self, database: &str, name: &str, schema: i32) -> Given {
+        let place =
+            [("catalog-database", database), ("catalog-table", name), ("schema-id", &schema.to_string())];
+        let mut options = self.options.clone();
+        options.extend(place.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        options
+    }
+
+    fn create_table(&self, database: &str, name: &str, table: &ExternalTable) -> Result<(), ConnectorError> {
+        let mut table = table.clone();
+        // LIKE has brought along where another table is.
+        if table.options.contains_key("schema-id") {
+            table.options.retain(|option, _| !is_of_catalog(option));
+        }
+        if let Some(connector) = table.options.get("connector") {
+            return Err(ConnectorError::invalid(format!(
+                "it keeps Iceberg's tables, which need no 'connector': make a table of '{connector}' with CREATE TEMPORARY TABLE, or in \
+                 `default_catalog`"
+            )));
+        }
+        check_format(&table.options).map_err(ConnectorError::invalid)?;
+        let new = NewTable::of(&table).map_err(ConnectorError::invalid)?;
+        if !self.catalog.has_database(database).map_err(told)? {
+            if database != self.default_database {
+                return Err(ConnectorError::invalid(format!("database `{database}` does not exist")));
+            }
+            self.catalog.create_database(database, &Given::new()).map_err(told)?;
+        }
+        match self.catalog.create(database, name, &new).map_err(told)? {
+            true => Ok(()),
+            false => Err(ConnectorError::invalid(format!("the table `{database}.{name}` already exists"))),
+        }
+    }
+
+    fn alter(&self, database: &str, name: &str, set: &Given, reset: &[String]) -> Result<(), ConnectorError> {
+        let is_no_property = |option: &&String| {
+            is_of_catalog(option)
+                || matches!(
+                    option.as_str(),
+                    "format-version" | "location" | "current-snapshot-id" | "cherry-pick-snapshot-id"
+                )
+        };
+        if let Some(option) = set.keys().chain(reset).find(is_no_property) {
+            return Err(ConnectorError::invalid(format!(
+                "'{option}' is no property that ALTER TABLE can change"
+            )));
+        }
+        for _ in 0..ATTEMPTS {
+            let Some(table) = self.catalog.load(database, name).map_err(told)? else { break };
+            if self.catalog.commit(database, name, &table, Update::Properties(set, reset)).map_err(told)? {
+                return Ok(());
+            }
+        }
+        Err(ConnectorError::invalid(format!("`{database}.{name}` is being changed by others: try again")))
+    }
+}
+
+impl ExternalCatalog for IcebergCatalog {
+    fn default_database(&self) -> &str {
+        &self.default_database
+    }
+
+    fn databases(&self) -> Result<Vec<String>, ConnectorError> {
+        self.catalog.databases().map_err(told)
+    }
+
+    fn has_database(&self, database: &str) -> Result<bool, ConnectorError> {
+        self.catalog.has_database(database).map_err(told)
+    }
+
+    fn tables(&self, database: &str) -> Result<Vec<String>, ConnectorError> {
+        self.catalog.tables(database).map_err(told)
+    }
+
+    fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError> {
+        let of = name.strip_suffix(snapshots::END);
+        let Some(table) = self.catalog.load(database, of.unwrap_or(name)).map_err(told)? else {
+            return Ok(None);
+        };
+        if of.is_some() {
+            let (columns, options) =
+                (snapshots::columns().map(|field| (field, None)).into(), self.way_to(database, name, 0));
+            return Ok(Some(ExternalTable { columns, options, ..ExternalTable::default() }));
+        }
+        let (metadata, schema) = (&table.metadata, &table.metadata.schema);
+        let columns = schema.columns.iter().map(|column| Ok((column.to_sql()?, column.doc.clone())));
+        let columns = columns.collect::<Result<_, String>>().map_err(|why| told(table.wrong(why)))?;
+        let name_of = |id: i32| schema.columns.iter().find(|column| column.id == id).map(|c| c.name.clone());
+        let by_column = metadata.spec.fields.iter().filter(|field| field.transform == Transform::Identity);
+        let mut options = metadata.properties.clone();
+        let comment = options.remove("comment");
+        // Whoever may change a table has no say in where its readers log in.
+        options.retain(|option, _| !is_of_catalog(option));
+        options.extend(self.way_to(database, name, schema.id));
+        Ok(Some(ExternalTable {
+            columns,
+            // A key within a struct is none for SQL.
+            primary_key: schema
+                .identifiers
+                .iter()
+                .map(|id| name_of(*id))
+                .collect::<Option<_>>()
+                .unwrap_or_default(),
+            partition_keys: by_column.filter_map(|field| name_of(field.source)).collect(),
+            comment,
+            options,
+        }))
+    }
+
+    fn change(&self, database: &str, change: Change<'_>) -> Result<(), ConnectorError> {
+        match change {
+            Change::CreateTable { name, .. }
+            | Change::DropTable { name }
+            | Change::AlterOptions { name, .. }
+                if name.ends_with(snapshots::END) =>
+            {
+                Err(ConnectorError::invalid(format!(
+                    "`{name}` shows the snapshots of a table, and cannot be changed"
+                )))
+            }
+            Change::CreateDatabase { comment, options } => {
+                let comment = comment.map(|comment| ("comment".to_owned(), comment.to_owned()));
+                self.catalog
+                    .create_database(database, &options.iter().cloned().chain(comment).collect())
+                    .map_err(told)
+            }
+            Change::DropDatabase => self.catalog.drop_database(database).map_err(told),
+            Change::CreateTable { name, table } => self.create_table(database, name, table),
+            Change::DropTable { name } => self.catalog.drop_table(database, name).map_err(told),
+            Change::AlterOptions { name, set, reset } => {
+                self.alter(database, name, &set.iter().cloned().collect(), reset)
+            }
+        }
+    }
+}

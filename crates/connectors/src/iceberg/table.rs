@@ -1,0 +1,78 @@
+//! A table as it was when it was loaded, with the way to its files.
+
+use std::fmt;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::format::manifest::{Entry, Manifest, Status, read_list};
+use super::format::metadata::{Metadata, Snapshot};
+use super::format::schema::{Column, Schema};
+use super::storage::Storage;
+use crate::schema::Field;
+
+pub(super) struct Table {
+    /// `database.table`, for messages.
+    pub(super) name: String,
+    pub(super) metadata: Metadata,
+    /// Where the metadata is.
+    pub(super) file: String,
+    pub(super) storage: Storage,
+}
+
+impl Table {
+    /// What is wrong with it, or with what is asked of it.
+    pub(super) fn wrong(&self, why: impl fmt::Display) -> OperatorError {
+        OperatorError::fatal(format!("Iceberg table `{}`: {why}", self.name))
+    }
+
+    /// Makes sure that it is the table of which a checkpoint speaks.
+    pub(super) fn check_same(&self, uuid: &str) -> OperatorResult<()> {
+        if uuid.is_empty() || self.metadata.uuid == uuid {
+            return Ok(());
+        }
+        Err(self.wrong("it was dropped and made anew since the job began: start the job without its state"))
+    }
+
+    /// The schema of this id, as long as the table has it; otherwise the current one.
+    pub(super) fn schema(&self, id: Option<i32>) -> &Schema {
+        self.metadata.schemas.iter().find(|schema| Some(schema.id) == id).unwrap_or(&self.metadata.schema)
+    }
+
+    /// The column of a schema that a table of SQL declares.
+    pub(super) fn declared<'s>(&self, schema: &'s Schema, field: &Field) -> OperatorResult<&'s Column> {
+        let column = schema.named(&field.name).ok_or_else(|| {
+            let names: Vec<&str> = schema.columns.iter().map(|column| column.name.as_str()).collect();
+            self.wrong(format!("there is no column `{}`; there are: {}", field.name, names.join(", ")))
+        })?;
+        column.check(&field.data_type).map_err(|why| self.wrong(why))?;
+        Ok(column)
+    }
+
+    pub(super) fn snapshot(&self, id: i64) -> OperatorResult<&Snapshot> {
+        self.metadata.snapshot(id).map_err(|why| self.wrong(why))
+    }
+
+    pub(super) fn manifests(&self, snapshot: &Snapshot) -> OperatorResult<Vec<Manifest>> {
+        let list = &snapshot.manifest_list;
+        read_list(&self.storage.read(list)?)
+            .map_err(|why| self.wrong(format!("{list} cannot be read: {why}")))
+    }
+
+    /// Gives the files of a manifest that are in the table.
+    pub(super) fn live(&self, manifest: &Manifest, mut take: impl FnMut(Entry)) -> OperatorResult<()> {
+        if !manifest.has_live_files() {
+            return Ok(());
+        }
+        self.entries(manifest, |entry| {
+            if entry.status != Status::Deleted {
+                take(entry);
+            }
+        })
+    }
+
+    /// Gives also those that it tells to be deleted.
+    pub(super) fn entries(&self, manifest: &Manifest, take: impl FnMut(Entry)) -> OperatorResult<()> {
+        let read = manifest.read(&self.storage.read(&manifest.path)?, &self.metadata, take);
+        read.map_err(|why| self.wrong(format!("{} cannot be read: {why}", manifest.path)))
+    }
+}

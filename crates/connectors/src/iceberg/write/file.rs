@@ -1,0 +1,192 @@
+//! A Parquet file that is being written, in memory, and what a manifest says of it.
+//!
+//! Invariant: no value of a column is outside of its bounds.
+
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use arrow::compute::concat_batches;
+use arrow::datatypes::SchemaRef;
+use parquet::arrow::ArrowWriter;
+use parquet::arrow::arrow_writer::ArrowWriterOptions;
+use parquet::basic::Compression;
+use parquet::errors::ParquetError;
+use parquet::file::metadata::ParquetMetaData;
+use parquet::file::properties::WriterProperties;
+use parquet::file::statistics::Statistics;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::super::format::literal::{Literal, of_bound};
+use super::super::format::manifest::{Content, File};
+use super::super::format::schema::{Column, Schema, Type};
+use super::super::storage::Storage;
+use super::stored::field;
+
+/// Rows are encoded when they take so much; until then so many batches of them are made one.
+const WAITING_BYTES: usize = 2 << 20;
+const WAITING_BATCHES: usize = 16;
+
+/// The columns of some files.
+pub(super) struct Layout {
+    content: Content,
+    pub(super) schema: Schema,
+    pub(super) arrow: SchemaRef,
+    properties: WriterProperties,
+}
+
+pub(super) struct OpenFile {
+    layout: Arc<Layout>,
+    pub(super) location: Arc<str>,
+    /// The first rows, and what they take: a writer takes some hundred kilobytes before it has any, and there may be thousands of partitions.
+    waiting: Vec<RecordBatch>,
+    waiting_bytes: usize,
+    writer: Option<Box<ArrowWriter<Vec<u8>>>>,
+    pub(super) rows: u64,
+}
+
+fn failed(error: ParquetError) -> OperatorError {
+    OperatorError::fatal(format!("rows cannot be written as Parquet: {error}"))
+}
+
+impl Layout {
+    pub(super) fn new(content: Content, columns: Vec<Column>, codec: &str) -> OperatorResult<Arc<Self>> {
+        let compression = match codec.to_ascii_lowercase().as_str() {
+            "uncompressed" => Compression::UNCOMPRESSED,
+            "gzip" => Compression::GZIP(parquet::basic::GzipLevel::default()),
+            "lz4" => Compression::LZ4_RAW,
+            _ => Compression::SNAPPY,
+        };
+        let properties = WriterProperties::builder()
+            .set_created_by(concat!("streamkeeper version ", env!("CARGO_PKG_VERSION")).to_owned())
+            .set_compression(compression)
+            // By the whole path others tell for which file deletes count.
+            .set_statistics_truncate_length((content != Content::PositionDeletes).then_some(32));
+        let fields = columns.iter().map(field).collect::<Result<Vec<_>, _>>()?;
+        Ok(Arc::new(Self {
+            content,
+            schema: Schema { id: 0, columns, identifiers: Vec::new() },
+            arrow: Arc::new(arrow::datatypes::Schema::new(fields)),
+            properties: properties.build(),
+        }))
+    }
+}
+
+impl OpenFile {
+    pub(super) fn new(layout: &Arc<Layout>, location: String) -> Self {
+        Self {
+            layout: layout.clone(),
+            location: location.into(),
+            waiting: Vec::new(),
+            waiting_bytes: 0,
+            writer: None,
+            rows: 0,
+        }
+    }
+
+    pub(super) fn write(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
+        self.rows += batch.num_rows() as u64;
+        if let Some(writer) = &mut self.writer {
+            return writer.write(batch).map_err(failed);
+        }
+        self.waiting.push(batch.clone());
+        self.waiting_bytes += batch.get_array_memory_size();
+        if self.waiting_bytes > WAITING_BYTES {
+            self.writer = Some(Box::new(self.begin()?));
+        } else if self.waiting.len() >= WAITING_BATCHES {
+            let all = concat_batches(&self.layout.arrow, &self.waiting)?;
+            (self.waiting_bytes, self.waiting) = (all.get_array_memory_size(), vec![all]);
+        }
+        Ok(())
+    }
+
+    /// A writer that has the rows which have waited.
+    fn begin(&mut self) -> OperatorResult<ArrowWriter<Vec<u8>>> {
+        let options = ArrowWriterOptions::new()
+            .with_properties(self.layout.properties.clone())
+            .with_schema_root("table".to_owned())
+            .with_skip_arrow_metadata(true);
+        let writer = ArrowWriter::try_new_with_options(Vec::new(), self.layout.arrow.clone(), options);
+        let mut writer = writer.map_err(failed)?;
+        self.waiting.drain(..).try_for_each(|batch| writer.write(&batch)).map_err(failed)?;
+        Ok(writer)
+    }
+
+    /// About how long it would be.
+    pub(super) fn length(&self) -> usize {
+        self.writer
+            .as_ref()
+            .map_or(self.waiting_bytes, |writer| writer.bytes_written() + writer.in_progress_size())
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.writer
+            .as_ref()
+            .map_or(self.waiting_bytes, |writer| writer.bytes_written() + writer.memory_size())
+    }
+
+    /// Stores it. What is said of it lacks its partition.
+    pub(super) fn close(mut self, storage: &Storage) -> OperatorResult<File> {
+        let mut writer = match self.writer.take() {
+            Some(writer) => *writer,
+            None => self.begin()?,
+        };
+        let footer = writer.finish().map_err(failed)?;
+        let bytes = std::mem::take(writer.inner_mut());
+        let Layout { content, schema, .. } = &*self.layout;
+        let keys =
+            schema.columns.iter().map(|column| column.id).filter(|_| *content == Content::EqualityDeletes);
+        let starts = footer
+            .row_groups()
+            .iter()
+            .filter_map(|group| Some(group.columns().first()?.byte_range().0 as i64));
+        let mut file = File {
+            content: *content,
+            path: self.location.to_string(),
+            format: "PARQUET".to_owned(),
+            records: self.rows as i64,
+            bytes: bytes.len() as i64,
+            split_offsets: starts.collect(),
+            equality_ids: keys.collect(),
+            ..File::default()
+        };
+        add_metrics(&mut file, &footer, schema);
+        storage.write(&self.location, bytes)?;
+        Ok(file)
+    }
+}
+
+/// Of the columns that have one value a row.
+fn add_metrics(file: &mut File, footer: &ParquetMetaData, schema: &Schema) {
+    for (leaf, described) in footer.file_metadata().schema_descr().columns().iter().enumerate() {
+        let info = described.self_type().get_basic_info();
+        let column = (info.has_id() && described.max_rep_level() == 0).then(|| schema.find(info.id()));
+        let Some(Column { id, data_type, .. }) = column.flatten() else { continue };
+        let chunks = || footer.row_groups().iter().map(|group| group.column(leaf));
+        file.sizes.push((*id, chunks().map(|chunk| chunk.compressed_size()).sum()));
+        file.values.push((*id, chunks().map(|chunk| chunk.num_values()).sum()));
+        let nulls: Option<u64> = chunks().map(|chunk| chunk.statistics()?.null_count_opt()).sum();
+        file.nulls.extend(nulls.map(|nulls| (*id, nulls as i64)));
+        let with_values = chunks().filter(|chunk| {
+            chunk.statistics().and_then(Statistics::null_count_opt) != Some(chunk.num_values().unsigned_abs())
+        });
+        let ranges: Option<Vec<_>> = with_values.map(|chunk| range(chunk.statistics()?, data_type)).collect();
+        let (lows, highs): (Vec<_>, Vec<_>) = ranges.unwrap_or_default().into_iter().unzip();
+        file.lower.extend(lows.iter().min().map(|low| (*id, low.to_bound(data_type))));
+        file.upper.extend(highs.iter().max().map(|high| (*id, high.to_bound(data_type))));
+    }
+}
+
+/// The smallest and the largest value of a column in a row group.
+fn range<'a>(statistics: &'a Statistics, data_type: &Type) -> Option<(Literal<'a>, Literal<'a>)> {
+    let value = |bytes: Option<&'a [u8]>| match (statistics, data_type) {
+        // Short decimals are stored as integers.
+        (Statistics::Int32(_) | Statistics::Int64(_), Type::Decimal(..)) => {
+            match of_bound(bytes?, &Type::Long)? {
+                Literal::Long(value) => Some(Literal::Decimal(value.into())),
+                _ => None,
+            }
+        }
+        _ => of_bound(bytes?, data_type),
+    };
+    value(statistics.min_bytes_opt()).zip(value(statistics.max_bytes_opt()))
+}

@@ -1,0 +1,193 @@
+//! Writing a table. Subtasks write files side by side, and tell one committer of them before each barrier; that makes a snapshot of them when the
+//! checkpoint is complete.
+//!
+//! - `stored`: columns as Iceberg's files have them; `file`: one file, and what a manifest says of it
+//! - `writer`: rows into the files of their partitions, and changes into deletes
+//! - `committer`: which files make which snapshot, once; `snapshot`: its manifests
+//!
+//! Invariant: a file is whole and durable before the committer hears of it, and no part of the table before its checkpoint is complete.
+
+mod committer;
+mod file;
+mod snapshot;
+mod stored;
+mod writer;
+
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::config::secret::is_secret;
+use streamkeeper_dataflow::operator::OperatorFactory;
+use streamkeeper_dataflow::sink::Sink;
+
+use self::committer::IcebergSink;
+use self::writer::Writer;
+use super::catalog::{Place, is_of_catalog};
+use super::format::metadata::{MAIN, NewTable};
+use super::table::Table;
+use crate::catalog::ExternalTable;
+use crate::connector::Given;
+use crate::declared::{Declared, choice, flag, text};
+use crate::error::ConnectorError;
+use crate::options::Options;
+use crate::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+
+pub(super) const OPTIONS: &[Declared] = &[
+    flag(
+        "upsert-enabled",
+        "`write.upsert.enabled`, else false",
+        "each row takes the place of the one with its primary key",
+    ),
+    choice(
+        "distribution-mode",
+        &["none", "hash", "range"],
+        "with these, each partition is written by one subtask, so that there are fewer files. Or `write.distribution-mode`",
+    ),
+    text(
+        "target-file-size-bytes",
+        "`write.target-file-size-bytes`, at most 128 MB",
+        "a file ends at this size, and at each checkpoint",
+    ),
+    text(
+        "compression-codec",
+        "`write.parquet.compression-codec`",
+        "`gzip`, `lz4` or `uncompressed`; any other, also `zstd`, is written as `snappy`",
+    ),
+    text("write-format", "`write.format.default`", "only `parquet`"),
+    text("snapshot-property.*", "none", "goes into the summary of each snapshot"),
+];
+
+/// What a statement writes, and where.
+struct Target {
+    place: Place,
+    /// The table as it is declared, with all options.
+    declared: ExternalTable,
+    changelog: bool,
+    overwrites: bool,
+    branch: String,
+}
+
+/// Refuses another format than Parquet.
+pub(super) fn check_format(options: &Given) -> Result<(), String> {
+    match options.get("write-format").or(options.get("write.format.default")) {
+        Some(format) if !format.eq_ignore_ascii_case("parquet") => Err(format!(
+            "files of {} are not supported: set 'write.format.default' or 'write-format' to 'parquet'",
+            format.to_ascii_uppercase()
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn is_upsert(options: &Given) -> bool {
+    options
+        .get("upsert-enabled")
+        .or(options.get("write.upsert.enabled"))
+        .is_some_and(|is| is.eq_ignore_ascii_case("true"))
+}
+
+pub(super) fn accepts(table: &TableDescriptor) -> ChangelogSupport {
+    match (table.primary_key.is_empty(), is_upsert(&table.options)) {
+        (true, _) => ChangelogSupport::InsertOnly,
+        (false, true) => ChangelogSupport::Upsert,
+        (false, false) => ChangelogSupport::All,
+    }
+}
+
+/// The changes of a key have to meet, and the rows of a partition may.
+pub(super) fn keys(table: &TableDescriptor) -> Option<Vec<usize>> {
+    let (key, partition) = (&table.primary_key, &table.partition_keys);
+    let mode = table.options.get("distribution-mode").or(table.options.get("write.distribution-mode"));
+    let by_partition = mode.is_some_and(|mode| !mode.eq_ignore_ascii_case("none"))
+        && !partition.is_empty()
+        && (key.is_empty() || partition.iter().all(|column| key.contains(column)));
+    Some(if by_partition { partition } else { key }).filter(|columns| !columns.is_empty()).cloned()
+}
+
+impl Target {
+    fn of(
+        table: &TableDescriptor,
+        request: &SinkRequest,
+        options: &Options<'_>,
+    ) -> Result<Arc<Self>, ConnectorError> {
+        let wrong = |why: String| ConnectorError::invalid(format!("table `{}`: {why}", table.name));
+        check_format(&table.options).map_err(wrong)?;
+        options.refuse("equality-field-columns", "declare a PRIMARY KEY")?;
+        options.number::<u64>("target-file-size-bytes")?;
+        options.bool("upsert-enabled", options.bool("write.upsert.enabled", false)?)?;
+        if table.options.get("overwrite-enabled").is_some_and(|is| !is.eq_ignore_ascii_case("false")) {
+            options.refuse("overwrite-enabled", "use INSERT OVERWRITE")?;
+        }
+        let overwrites = request.overwrites;
+        if overwrites && request.changelog {
+            return Err(wrong("rows that change cannot overwrite a table".into()));
+        }
+        if is_upsert(&table.options) && !overwrites {
+            request.warn_of_emptied(table, options);
+        }
+        let names = |columns: &[usize]| columns.iter().map(|at| table.columns[*at].name.clone()).collect();
+        let declared = ExternalTable {
+            columns: table.columns.iter().map(|field| (field.clone(), None)).collect(),
+            primary_key: names(&table.primary_key),
+            partition_keys: names(&table.partition_keys),
+            comment: None,
+            options: table.options.clone(),
+        };
+        let branch = options.get("branch").unwrap_or(MAIN).to_owned();
+        Ok(Arc::new(Self {
+            place: Place::of(table, options)?,
+            declared,
+            changelog: request.changelog,
+            overwrites,
+            branch,
+        }))
+    }
+
+    /// Loads the table, or makes it.
+    fn open(&self) -> OperatorResult<Table> {
+        let table = self.place.load_or_create(|| {
+            let mut declared = self.declared.clone();
+            // Others read the properties: they have nothing of how this job logs in, reads and writes.
+            let of_job = || [super::read::OPTIONS, OPTIONS].into_iter().flatten();
+            declared
+                .options
+                .retain(|name, _| !is_of_catalog(name) && !is_secret(name) && !of_job().any(|o| o.is(name)));
+            NewTable::of(&declared)
+        })?;
+        check_writable(&table, &self.branch)?;
+        Ok(table)
+    }
+}
+
+/// Makes sure that a table can be written to as it is now.
+fn check_writable(table: &Table, branch: &str) -> OperatorResult<()> {
+    let why = match table.metadata.version {
+        2 if table.metadata.is_tag(branch) => format!("'{branch}' is a tag, not a branch"),
+        2 if table.metadata.property("encryption.key-id").is_some() => {
+            "encryption is not supported".to_owned()
+        }
+        2 => return Ok(()),
+        1 => "format version 1 is only read: let Flink or Spark set its 'format-version' to '2'".to_owned(),
+        version => format!("format version {version} is only read: write to a table of version 2"),
+    };
+    Err(table.wrong(why))
+}
+
+pub(super) fn table_writers(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<OperatorFactory<RecordBatch, RecordBatch>, ConnectorError> {
+    let target = Target::of(table, request, options)?;
+    Ok(Arc::new(move || Box::new(Writer::new(target.clone()))))
+}
+
+pub(super) fn table_sink(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+    let target = Target::of(table, request, options)?;
+    let description = target.place.description();
+    Ok((Arc::new(IcebergSink::new(target)), description))
+}

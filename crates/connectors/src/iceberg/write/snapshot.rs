@@ -1,0 +1,237 @@
+//! The manifests and the manifest list of a new snapshot.
+//!
+//! Invariant: a file that stays keeps its sequence numbers, in whatever manifest; so the same deletes count for it as before.
+
+use std::collections::{BTreeMap, HashSet};
+
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::time::{Clock, SystemClock};
+
+use super::super::format::literal::Partition;
+use super::super::format::manifest::{Content, Entry, File, Manifest, Status, write_list};
+use super::super::format::metadata::{MAIN, Snapshot};
+use super::super::table::Table;
+use super::super::uuid;
+use crate::connector::Given;
+
+/// Small manifests are merged when there are so many of a kind, so that a snapshot's list does not grow with each commit.
+const MERGE_COUNT: usize = 100;
+const SMALL_BYTES: i64 = 1 << 20;
+/// Of a manifest that is written.
+const MAX_ENTRIES: usize = 50_000;
+
+/// A snapshot whose files are written, and that is not committed.
+pub(super) struct Draft {
+    pub(super) snapshot: Snapshot,
+    directory: String,
+    manifests: Vec<Manifest>,
+    written: Vec<String>,
+    /// Of [`TOTALS`], what it adds and what it removes.
+    counts: [[i64; 6]; 2],
+}
+
+/// What summaries count, with the word for what is removed.
+const TOTALS: [(&str, &str); 6] = [
+    ("data-files", "deleted"),
+    ("records", "deleted"),
+    ("delete-files", "removed"),
+    ("position-deletes", "removed"),
+    ("equality-deletes", "removed"),
+    ("files-size", "removed"),
+];
+
+/// The snapshot that a commit to a branch builds on: a new branch begins where the table is.
+fn parent<'a>(table: &'a Table, branch: &str) -> OperatorResult<Option<&'a Snapshot>> {
+    table
+        .metadata
+        .reference(branch)
+        .or(table.metadata.reference(MAIN))
+        .map(|id| table.snapshot(id))
+        .transpose()
+}
+
+/// Deletes and overwrites reach one partition of one spec: refuses a table with rows that they would miss.
+pub(super) fn check_one_spec(table: &Table, branch: &str) -> OperatorResult<()> {
+    let metadata = &table.metadata;
+    let Some(head) =
+        parent(table, branch)?.filter(|_| metadata.specs.len() > 1 && metadata.spec.is_partitioned())
+    else {
+        return Ok(());
+    };
+    let is_other = |manifest: &Manifest| {
+        !manifest.has_deletes && manifest.spec != metadata.spec.id && manifest.has_live_files()
+    };
+    if table.manifests(head)?.iter().any(is_other) {
+        return Err(table.wrong(
+            "it has files that are partitioned in an earlier way, whose rows would not be replaced: rewrite them first (rewrite_data_files)",
+        ));
+    }
+    Ok(())
+}
+
+impl Draft {
+    /// A snapshot that adds files. One that overwrites takes away all others of their partitions.
+    pub(super) fn write(
+        table: &Table,
+        branch: &str,
+        (files, overwrites): (&[File], bool),
+        summary: Given,
+    ) -> OperatorResult<Self> {
+        let (metadata, parent, name) = (&table.metadata, parent(table, branch)?, uuid()?);
+        let directory =
+            metadata.property("write.metadata.path").map(|path| path.trim_end_matches('/').to_owned());
+        let directory = directory.unwrap_or_else(|| format!("{}/metadata", metadata.location));
+        let id = ((name >> 64) as i64 ^ name as i64) & i64::MAX;
+        let snapshot = Snapshot {
+            id,
+            parent: parent.map(|parent| parent.id),
+            sequence: metadata.last_sequence + 1,
+            time_ms: SystemClock.now_ms().max(metadata.updated_ms() + 1),
+            manifest_list: format!("{directory}/snap-{id}-{name:032x}.avro"),
+            summary,
+        };
+        let mut draft =
+            Self { snapshot, directory, manifests: Vec::new(), written: Vec::new(), counts: [[0; 6]; 2] };
+        let sequence = draft.snapshot.sequence;
+        let mut added: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
+        for file in files {
+            draft.count(file, 0);
+            let entry = Entry {
+                status: Status::Added,
+                snapshot: id,
+                sequence,
+                file_sequence: Some(sequence),
+                file: file.clone(),
+            };
+            added.entry((file.content != Content::Data, file.spec)).or_default().push(entry);
+        }
+        added.values().try_for_each(|entries| draft.add(table, entries))?;
+        let mut before = parent.map(|parent| table.manifests(parent)).transpose()?.unwrap_or_default();
+        before.retain(Manifest::has_live_files);
+        if overwrites {
+            draft.replace(table, before, files)?;
+        } else {
+            draft.keep(table, before)?;
+        }
+        draft.summarise(parent, overwrites);
+        let list = write_list(&draft.snapshot, &draft.manifests).map_err(|why| table.wrong(why))?;
+        table.storage.write(&draft.snapshot.manifest_list, list)?;
+        Ok(draft)
+    }
+
+    /// Removes what was written for a snapshot that is known not to be in the table.
+    pub(super) fn discard(self, table: &Table) {
+        let mut files = self.written.iter().chain([&self.snapshot.manifest_list]);
+        if let Err(error) = files.try_for_each(|file| table.storage.remove(file)) {
+            tracing::warn!("a file of a commit that was not made stays: {error}");
+        }
+    }
+
+    /// `side`: 0 for a file that is added, 1 for one that is removed.
+    fn count(&mut self, file: &File, side: usize) {
+        let (files, rows) = match file.content {
+            Content::Data => (0, 1),
+            Content::PositionDeletes => (2, 3),
+            Content::EqualityDeletes => (2, 4),
+        };
+        for (at, count) in [(files, 1), (rows, file.records), (5, file.bytes)] {
+            self.counts[side][at] = self.counts[side][at].saturating_add(count);
+        }
+    }
+
+    fn add(&mut self, table: &Table, entries: &[Entry]) -> OperatorResult<()> {
+        for entries in entries.chunks(MAX_ENTRIES) {
+            let path = format!("{}/{:032x}-m{}.avro", self.directory, uuid()?, self.written.len());
+            let written = Manifest::write(path, (&table.metadata, &self.snapshot), entries);
+            let (manifest, bytes) =
+                written.map_err(|why| table.wrong(format!("a manifest cannot be written: {why}")))?;
+            table.storage.write(&manifest.path, bytes)?;
+            self.written.push(manifest.path.clone());
+            self.manifests.push(manifest);
+        }
+        Ok(())
+    }
+
+    /// Keeps all files of these manifests.
+    fn keep(&mut self, table: &Table, manifests: Vec<Manifest>) -> OperatorResult<()> {
+        let property = |name| table.metadata.property(name);
+        let merges = property("commit.manifest-merge.enabled") != Some("false");
+        let count = property("commit.manifest.min-count-to-merge").and_then(|count| count.parse().ok());
+        let mut small: BTreeMap<_, Vec<Manifest>> = BTreeMap::new();
+        for manifest in manifests {
+            match manifest.is_counted() && (manifest.bytes >= SMALL_BYTES || !merges) {
+                true => self.manifests.push(manifest),
+                false => small.entry((manifest.has_deletes, manifest.spec)).or_default().push(manifest),
+            }
+        }
+        for manifests in small.into_values() {
+            if manifests.len() < count.unwrap_or(MERGE_COUNT).max(2)
+                && manifests.iter().all(Manifest::is_counted)
+            {
+                self.manifests.extend(manifests);
+                continue;
+            }
+            let mut entries = Vec::new();
+            for manifest in &manifests {
+                table.live(manifest, |entry| entries.push(Entry { status: Status::Existing, ..entry }))?;
+                if entries.len() >= MAX_ENTRIES {
+                    self.add(table, &std::mem::take(&mut entries))?;
+                }
+            }
+            self.add(table, &entries)?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the files of these manifests that are in other partitions than the new ones.
+    fn replace(&mut self, table: &Table, manifests: Vec<Manifest>, new: &[File]) -> OperatorResult<()> {
+        let spec = new.first().map_or(Ok(&table.metadata.spec), |file| table.metadata.spec_of(file.spec));
+        let is_partitioned = spec.map_err(|why| table.wrong(why))?.is_partitioned();
+        let replaced: HashSet<(i32, &Partition)> =
+            new.iter().map(|file| (file.spec, &file.partition)).collect();
+        for manifest in manifests {
+            let mut entries = Vec::new();
+            table.live(&manifest, |entry| {
+                if is_partitioned && !replaced.contains(&(entry.file.spec, &entry.file.partition)) {
+                    return entries.push(Entry { status: Status::Existing, ..entry });
+                }
+                self.count(&entry.file, 1);
+                entries.push(Entry { status: Status::Deleted, snapshot: self.snapshot.id, ..entry });
+            })?;
+            match manifest.is_counted() && entries.iter().all(|entry| entry.status == Status::Existing) {
+                true => self.manifests.push(manifest),
+                false => self.add(table, &entries)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn summarise(&mut self, parent: Option<&Snapshot>, overwrites: bool) {
+        let [added, removed] = self.counts;
+        let mut put = |key: &str, value: &dyn std::fmt::Display| {
+            self.snapshot.summary.insert(key.to_owned(), value.to_string())
+        };
+        let operation = match (overwrites, added[0] > 0, added[2] > 0) {
+            (false, _, false) => "append",
+            (false, false, true) => "delete",
+            _ => "overwrite",
+        };
+        put("operation", &operation);
+        put("engine-name", &"streamkeeper");
+        if overwrites {
+            put("replace-partitions", &true);
+        }
+        for (at, (name, gone)) in TOTALS.into_iter().enumerate() {
+            for (word, count) in
+                [("added", added[at]), (gone, removed[at])].into_iter().filter(|(_, count)| *count > 0)
+            {
+                put(&format!("{word}-{name}"), &count);
+            }
+            let total = format!("total-{name}");
+            let before = parent.map_or(Some(0), |parent| parent.summary.get(&total)?.parse::<i64>().ok());
+            if let Some(before) = before {
+                put(&total, &before.saturating_add(added[at] - removed[at]));
+            }
+        }
+    }
+}

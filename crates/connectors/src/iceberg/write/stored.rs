@@ -1,0 +1,79 @@
+//! Columns as Iceberg's files have them: of its types, and each field with its id.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, FixedSizeBinaryArray, ListArray, MapArray, StructArray, new_null_array,
+};
+use arrow::datatypes::{DataType, Field, FieldRef, Time32MillisecondType, Time64MicrosecondType, TimeUnit};
+use arrow::error::ArrowError;
+use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+
+use super::super::format::schema::{Column, Type};
+use crate::formats::parquet::held;
+
+fn wrong(why: String) -> ArrowError {
+    ArrowError::InvalidArgumentError(why)
+}
+
+/// What a writer of Parquet is told of a column.
+pub(super) fn field(column: &Column) -> Result<FieldRef, ArrowError> {
+    let inner = || column.data_type.inner().iter().map(field).collect::<Result<Vec<_>, _>>();
+    let data_type = match &column.data_type {
+        Type::Time => DataType::Time64(TimeUnit::Microsecond),
+        Type::Uuid => DataType::FixedSizeBinary(16),
+        Type::Fixed(length) => DataType::FixedSizeBinary(*length as i32),
+        Type::Struct(_) => DataType::Struct(inner()?.into()),
+        Type::List(element) => DataType::List(field(element)?),
+        Type::Map(_) => DataType::Map(Arc::new(Field::new_struct("key_value", inner()?, false)), false),
+        _ => column.to_sql().map_err(wrong)?.data_type.to_arrow(),
+    };
+    let id = HashMap::from([(PARQUET_FIELD_ID_META_KEY.to_owned(), column.id.to_string())]);
+    Ok(Arc::new(Field::new(&column.name, data_type, !column.required).with_metadata(id)))
+}
+
+/// Values of a declared column as those of the table's, whose [`field`] this is.
+pub(super) fn stored(array: &ArrayRef, column: &Column, to: &Field) -> Result<ArrayRef, ArrowError> {
+    let inner = column.data_type.inner();
+    Ok(match (array.data_type(), to.data_type()) {
+        (from, to) if from == to => array.clone(),
+        (DataType::Time32(_), DataType::Time64(_)) => {
+            let times = array.as_primitive::<Time32MillisecondType>();
+            Arc::new(times.unary::<_, Time64MicrosecondType>(|time| i64::from(time) * 1_000))
+        }
+        (DataType::Binary, DataType::FixedSizeBinary(length)) => {
+            let values = array.as_binary::<i32>();
+            if values.iter().flatten().any(|value| value.len() != *length as usize) {
+                return Err(wrong(format!("a value has not exactly {length} bytes")));
+            }
+            Arc::new(FixedSizeBinaryArray::try_from_sparse_iter_with_size(values.iter(), *length)?)
+        }
+        (DataType::Struct(_), DataType::Struct(fields)) => {
+            let rows = array.as_struct();
+            let values =
+                inner.iter().zip(fields).map(|(column, field)| match rows.column_by_name(&column.name) {
+                    Some(values) => stored(values, column, field),
+                    None => Ok(new_null_array(field.data_type(), rows.len())),
+                });
+            Arc::new(StructArray::try_new(
+                fields.clone(),
+                values.collect::<Result<_, _>>()?,
+                rows.nulls().cloned(),
+            )?)
+        }
+        (DataType::List(_), DataType::List(field)) => {
+            let list = array.as_list::<i32>();
+            let items = stored(list.values(), &inner[0], field)?;
+            Arc::new(ListArray::try_new(field.clone(), list.offsets().clone(), items, list.nulls().cloned())?)
+        }
+        (DataType::Map(..), DataType::Map(field, _)) => {
+            let map = array.as_map();
+            let entries = Column::new(column.id, &column.name, true, Type::Struct(inner.to_vec()));
+            let entries = stored(&(Arc::new(map.entries().clone()) as ArrayRef), &entries, field)?;
+            let (offsets, nulls) = (map.offsets().clone(), map.nulls().cloned());
+            Arc::new(MapArray::try_new(field.clone(), offsets, entries.as_struct().clone(), nulls, false)?)
+        }
+        _ => held(array, &column.to_sql().map_err(wrong)?.data_type)?,
+    })
+}

@@ -1,0 +1,465 @@
+//! A subtask's rows into the files of their partitions. What it has written between two reports to the committer is a *round*.
+//!
+//! A key that is deleted goes into a file of equality deletes, which count for the rows of earlier snapshots. A row of the same round is deleted by
+//! its place.
+//!
+//! Invariant: a round leaves at most one row of each key in a partition.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, BinaryArray, Int64Array, RecordBatch, StringArray, UInt32Array,
+};
+use arrow::compute::take_record_batch;
+use arrow::datatypes::Int8Type;
+use arrow::error::ArrowError;
+use arrow::row::{RowConverter, Rows, SortField};
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::super::format::literal::{Literal, Partition, literals};
+use super::super::format::manifest::{Content, File};
+use super::super::format::partition::Transform;
+use super::super::format::schema::{Column, Type, position_columns};
+use super::super::table::Table;
+use super::super::uuid;
+use super::file::{Layout, OpenFile};
+use super::stored::stored;
+use super::{Target, check_format, is_upsert};
+use crate::formats::BATCH_ROWS;
+
+/// A file is in memory until it ends.
+const MAX_FILE_BYTES: usize = 128 << 20;
+/// Of all open files: above it the largest end.
+const MAX_OPEN_BYTES: usize = 256 << 20;
+/// A round ends early when its keys take so much, each with so much beside itself, or when it has so many partitions or files.
+const MAX_KEY_BYTES: usize = 256 << 20;
+const ENTRY_BYTES: usize = 56;
+const MAX_FILES: usize = 10_000;
+
+/// Row kinds.
+const INSERT: i8 = 0;
+const UPDATE_AFTER: i8 = 2;
+
+/// What the committer is told. Checkpoints hold it, by the order of its fields.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Round {
+    pub(super) subtask: usize,
+    /// The UUID of the table.
+    pub(super) table: String,
+    pub(super) files: Vec<File>,
+}
+
+pub(super) struct Writer {
+    target: Arc<Target>,
+    open: Option<Open>,
+}
+
+struct Open {
+    shared: Shared,
+    changelog: bool,
+    partitions: HashMap<Partition, Files>,
+}
+
+/// What all partitions have in common.
+struct Shared {
+    table: Table,
+    subtask: usize,
+    rows: Arc<Layout>,
+    keys: Option<Keys>,
+    /// Of each field of a partition, the way to its column through structs, and that column's type.
+    sources: Vec<(Vec<usize>, Type)>,
+    file_bytes: usize,
+    /// Of the round.
+    closed: Vec<File>,
+    key_bytes: usize,
+}
+
+struct Keys {
+    columns: Vec<usize>,
+    converter: RowConverter,
+    equality: Arc<Layout>,
+    positions: Arc<Layout>,
+    /// A new row takes the place of one that an earlier round has written.
+    upserts: bool,
+}
+
+/// Those of a partition.
+#[derive(Default)]
+struct Files {
+    rows: Option<OpenFile>,
+    equality: Option<OpenFile>,
+    /// The keys of the round.
+    keys: HashMap<Box<[u8]>, Key>,
+    /// Rows of the round that are gone.
+    gone: Vec<(Arc<str>, u64)>,
+}
+
+#[derive(Default)]
+struct Key {
+    /// Its row's file and place.
+    row: Option<(Arc<str>, u64)>,
+    is_deleted: bool,
+}
+
+impl Writer {
+    pub(super) fn new(target: Arc<Target>) -> Self {
+        Self { target, open: None }
+    }
+
+    fn opened(&mut self) -> OperatorResult<&mut Open> {
+        self.open.as_mut().ok_or_else(|| OperatorError::fatal("the writer was used before it was opened"))
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for Writer {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        let shared = Shared::new(&self.target, context.subtask)?;
+        self.open = Some(Open { shared, changelog: self.target.changelog, partitions: HashMap::new() });
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let open = self.opened()?;
+        open.write(&batch)?;
+        open.make_room()?;
+        let is_full = open.shared.key_bytes > MAX_KEY_BYTES
+            || open.shared.closed.len() + open.partitions.len() > MAX_FILES;
+        if is_full { self.flush(out) } else { Ok(()) }
+    }
+
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let Open { shared, partitions, .. } = self.opened()?;
+        partitions.drain().try_for_each(|(partition, files)| files.end(shared, &partition))?;
+        shared.key_bytes = 0;
+        let files = std::mem::take(&mut shared.closed);
+        if files.is_empty() {
+            return Ok(());
+        }
+        let round = Round { subtask: shared.subtask, table: shared.table.metadata.uuid.clone(), files };
+        let round = postcard::to_allocvec(&round).map_err(OperatorError::fatal)?;
+        out.emit(RecordBatch::try_from_iter([(
+            "round",
+            Arc::new(BinaryArray::from_vec(vec![&round])) as ArrayRef,
+        )])?)
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.flush(out)
+    }
+}
+
+impl Open {
+    fn write(&mut self, given: &RecordBatch) -> OperatorResult<()> {
+        let shared = &mut self.shared;
+        let layout = shared.rows.clone();
+        let columns = given.columns().iter().zip(&layout.schema.columns).zip(layout.arrow.fields());
+        let columns = columns.map(|((array, column), field)| {
+            let stored = stored(array, column, field).and_then(|array| {
+                match column.required && array.null_count() > 0 {
+                    true => Err(ArrowError::InvalidArgumentError(
+                        "it is required, and a value is NULL".to_owned(),
+                    )),
+                    false => Ok(array),
+                }
+            });
+            stored.map_err(|error| shared.table.wrong(format!("column `{}`: {error}", column.name)))
+        });
+        let batch = RecordBatch::try_new(layout.arrow.clone(), columns.collect::<OperatorResult<_>>()?)?;
+        let kinds = given
+            .columns()
+            .last()
+            .filter(|_| self.changelog)
+            .and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let keys = match &shared.keys {
+            Some(keys) => Some(keys.converter.convert_columns(batch.project(&keys.columns)?.columns())?),
+            None => None,
+        };
+        for (partition, rows) in shared.partitions(&batch)? {
+            let files = self.partitions.entry(partition.clone()).or_default();
+            match &keys {
+                None => files.add(shared, &partition, &batch, rows)?,
+                Some(keys) => {
+                    let changes = rows
+                        .into_iter()
+                        .map(|row| (row, kinds.map_or(INSERT, |kinds| kinds.value(row as usize))));
+                    files.change(shared, &partition, (&batch, keys), changes)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the largest files, if all take too much memory.
+    fn make_room(&mut self) -> OperatorResult<()> {
+        let memory = |file: &Option<OpenFile>| file.as_ref().map_or(0, OpenFile::memory);
+        let mut total: usize =
+            self.partitions.values().map(|files| memory(&files.rows) + memory(&files.equality)).sum();
+        if total <= MAX_OPEN_BYTES {
+            return Ok(());
+        }
+        let all = self.partitions.iter_mut();
+        let mut all: Vec<_> =
+            all.flat_map(|(of, files)| [(of, &mut files.rows), (of, &mut files.equality)]).collect();
+        all.sort_by_cached_key(|(_, file)| memory(file));
+        while let Some((partition, file)) = all.pop().filter(|_| total > MAX_OPEN_BYTES * 3 / 4) {
+            total -= memory(file);
+            self.shared.close(partition, file.take())?;
+        }
+        Ok(())
+    }
+}
+
+impl Files {
+    fn add(
+        &mut self,
+        shared: &mut Shared,
+        partition: &Partition,
+        batch: &RecordBatch,
+        rows: Vec<u32>,
+    ) -> OperatorResult<()> {
+        let layout = shared.rows.clone();
+        shared.write((partition, &layout), &mut self.rows, batch, rows)
+    }
+
+    fn change(
+        &mut self,
+        shared: &mut Shared,
+        partition: &Partition,
+        (batch, keys): (&RecordBatch, &Rows),
+        changes: impl Iterator<Item = (u32, i8)>,
+    ) -> OperatorResult<()> {
+        let Some(Keys { columns, equality, upserts, .. }) = &shared.keys else { return Ok(()) };
+        let file = match self.rows.take() {
+            Some(file) => file,
+            None => shared.begin(partition, &shared.rows)?,
+        };
+        let (mut added, mut deleted) = (Vec::new(), Vec::new());
+        for (row, kind) in changes {
+            let bytes = keys.row(row as usize).data();
+            let key = match self.keys.get_mut(bytes) {
+                Some(key) => key,
+                None => {
+                    shared.key_bytes += bytes.len() + ENTRY_BYTES;
+                    self.keys.entry(bytes.into()).or_default()
+                }
+            };
+            let adds = matches!(kind, INSERT | UPDATE_AFTER);
+            let place = adds.then(|| (file.location.clone(), file.rows + added.len() as u64));
+            let before = std::mem::replace(&mut key.row, place);
+            if !key.is_deleted && (*upserts || kind != INSERT && before.is_none()) {
+                key.is_deleted = true;
+                deleted.push(row);
+            }
+            shared.key_bytes += before.as_ref().map_or(0, size_of_val);
+            self.gone.extend(before);
+            added.extend(adds.then_some(row));
+        }
+        self.rows = Some(file);
+        let (keys, equality) = (batch.project(columns)?, equality.clone());
+        shared.write((partition, &equality), &mut self.equality, &keys, deleted)?;
+        self.add(shared, partition, batch, added)
+    }
+
+    fn end(mut self, shared: &mut Shared, partition: &Partition) -> OperatorResult<()> {
+        shared.close(partition, self.rows)?;
+        shared.close(partition, self.equality)?;
+        let Some(layout) = shared.keys.as_ref().map(|keys| keys.positions.clone()) else { return Ok(()) };
+        self.gone.sort_unstable();
+        let mut file = None;
+        for gone in self.gone.chunks(BATCH_ROWS) {
+            let paths = StringArray::from_iter_values(gone.iter().map(|(path, _)| path));
+            let places = Int64Array::from_iter_values(gone.iter().map(|(_, place)| *place as i64));
+            let batch = RecordBatch::try_new(layout.arrow.clone(), vec![Arc::new(paths), Arc::new(places)])?;
+            shared.write((partition, &layout), &mut file, &batch, (0..gone.len() as u32).collect())?;
+        }
+        shared.close(partition, file)
+    }
+}
+
+/// The way to a column through structs, and its type.
+fn way_to(columns: &[Column], id: i32) -> Option<(Vec<usize>, Type)> {
+    columns.iter().enumerate().find_map(|(at, column)| match &column.data_type {
+        data_type if column.id == id => Some((vec![at], data_type.clone())),
+        Type::Struct(fields) => {
+            way_to(fields, id).map(|(way, data_type)| ([vec![at], way].concat(), data_type))
+        }
+        _ => None,
+    })
+}
+
+impl Shared {
+    fn new(target: &Target, subtask: usize) -> OperatorResult<Self> {
+        let table = target.open()?;
+        let (metadata, declared) = (&table.metadata, &target.declared);
+        let mut options = metadata.properties.clone();
+        options.extend(declared.options.clone());
+        let option = |names: [&str; 2]| names.into_iter().find_map(|name| options.get(name));
+        check_format(&options).map_err(|why| table.wrong(why))?;
+        let schema = table.schema(target.place.schema);
+        let columns = declared.columns.iter().map(|(field, _)| table.declared(schema, field).cloned());
+        let columns = columns.collect::<OperatorResult<Vec<Column>>>()?;
+        let is_missing =
+            |known: &&Column| known.required && columns.iter().all(|column| column.id != known.id);
+        if let Some(missing) = metadata.schema.columns.iter().find(is_missing) {
+            return Err(
+                table.wrong(format!("column `{}` is required, but the job does not write it", missing.name))
+            );
+        }
+        let sources = metadata.spec.fields.iter().map(|field| {
+            let dropped = (field.transform == Transform::Void).then(|| (Vec::new(), Type::Int));
+            dropped.or_else(|| way_to(&columns, field.source)).ok_or_else(|| {
+                table.wrong(format!(
+                    "it is partitioned by `{}`, whose column the job does not write",
+                    field.name
+                ))
+            })
+        });
+        let sources = sources.collect::<OperatorResult<Vec<_>>>()?;
+        let codec =
+            option(["compression-codec", "write.parquet.compression-codec"]).map_or("", String::as_str);
+        let key: Vec<usize> =
+            (0..columns.len()).filter(|at| declared.primary_key.contains(&columns[*at].name)).collect();
+        let upserts = is_upsert(&options) && !target.overwrites;
+        if upserts && key.is_empty() {
+            return Err(table.wrong("upserts are enabled, which needs a PRIMARY KEY"));
+        }
+        let is_outside = |way: &[usize]| upserts && way.first().is_some_and(|at| !key.contains(at));
+        if let Some((way, _)) = sources.iter().find(|(way, _)| is_outside(way)) {
+            let name = &columns[way[0]].name;
+            return Err(table.wrong(format!(
+                "for upserts the PRIMARY KEY must have `{name}`, by which it is partitioned"
+            )));
+        }
+        if upserts || target.changelog || target.overwrites {
+            super::snapshot::check_one_spec(&table, &target.branch)?;
+        }
+        let mut keys = None;
+        if !key.is_empty() {
+            let equality = Layout::new(
+                Content::EqualityDeletes,
+                key.iter().map(|at| columns[*at].clone()).collect(),
+                codec,
+            )?;
+            let types = equality.arrow.fields().iter().map(|field| SortField::new(field.data_type().clone()));
+            let converter = RowConverter::new(types.collect())?;
+            let positions = Layout::new(Content::PositionDeletes, position_columns(), codec)?;
+            keys = Some(Keys { columns: key, converter, equality, positions, upserts });
+        }
+        let file_bytes = option(["target-file-size-bytes", "write.target-file-size-bytes"])
+            .and_then(|size| size.parse().ok());
+        let file_bytes = file_bytes.unwrap_or(MAX_FILE_BYTES).min(MAX_FILE_BYTES);
+        let rows = Layout::new(Content::Data, columns, codec)?;
+        Ok(Self { table, subtask, rows, keys, sources, file_bytes, closed: Vec::new(), key_bytes: 0 })
+    }
+
+    /// The rows of each partition of a batch, in their order.
+    fn partitions(&self, batch: &RecordBatch) -> OperatorResult<Vec<(Partition, Vec<u32>)>> {
+        let (fields, rows) = (&self.table.metadata.spec.fields, batch.num_rows());
+        if fields.is_empty() {
+            return Ok(vec![(Partition::new(), (0..rows as u32).collect())]);
+        }
+        let values: Vec<_> = self.sources.iter().map(|(way, _)| values_at(batch, way)).collect();
+        let mut made = vec![Literal::Null; rows * fields.len()];
+        for (at, ((field, (_, data_type)), values)) in
+            fields.iter().zip(&self.sources).zip(&values).enumerate()
+        {
+            let unknown = || {
+                self.table.wrong(format!(
+                    "a row has no partition by `{}`, which is {}",
+                    field.name,
+                    field.transform.name()
+                ))
+            };
+            for (row, value) in values.as_ref().ok_or_else(unknown)?.iter().enumerate() {
+                made[row * fields.len() + at] =
+                    field.transform.apply(value, data_type).ok_or_else(unknown)?;
+            }
+        }
+        let mut groups: HashMap<&[Literal<'_>], Vec<u32>> = HashMap::new();
+        (0..)
+            .zip(made.chunks(fields.len()))
+            .for_each(|(row, partition)| groups.entry(partition).or_default().push(row));
+        Ok(groups
+            .into_iter()
+            .map(|(partition, rows)| (partition.iter().map(Literal::owned).collect(), rows))
+            .collect())
+    }
+
+    fn begin(&self, partition: &Partition, layout: &Arc<Layout>) -> OperatorResult<OpenFile> {
+        let metadata = &self.table.metadata;
+        let data = metadata.property("write.data.path").map(|path| path.trim_end_matches('/').to_owned());
+        let mut location = data.unwrap_or_else(|| format!("{}/data", metadata.location));
+        // Readers do not agree on what `%` means in a path.
+        let plain = |text: &str| -> String {
+            text.chars()
+                .take(64)
+                .map(|c| if c.is_ascii_alphanumeric() || "-.".contains(c) { c } else { '_' })
+                .collect()
+        };
+        for ((field, value), (_, data_type)) in metadata.spec.fields.iter().zip(partition).zip(&self.sources)
+        {
+            location = format!(
+                "{location}/{}={}",
+                plain(&field.name),
+                plain(&field.transform.shown(value, data_type))
+            );
+        }
+        Ok(OpenFile::new(layout, format!("{location}/{:05}-{:032x}.parquet", self.subtask, uuid()?)))
+    }
+
+    /// Adds some rows of a batch to a file, which is begun and ended as needed.
+    fn write(
+        &mut self,
+        (partition, layout): (&Partition, &Arc<Layout>),
+        file: &mut Option<OpenFile>,
+        batch: &RecordBatch,
+        rows: Vec<u32>,
+    ) -> OperatorResult<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let open = match file {
+            Some(open) => open,
+            None => file.insert(self.begin(partition, layout)?),
+        };
+        match rows.len() == batch.num_rows() {
+            true => open.write(batch)?,
+            false => open.write(&take_record_batch(batch, &UInt32Array::from(rows))?)?,
+        }
+        if open.length() >= self.file_bytes { self.close(partition, file.take()) } else { Ok(()) }
+    }
+
+    fn close(&mut self, partition: &Partition, file: Option<OpenFile>) -> OperatorResult<()> {
+        if let Some(file) = file.filter(|file| file.rows > 0) {
+            let file = file.close(&self.table.storage)?;
+            self.closed.push(File {
+                spec: self.table.metadata.spec.id,
+                partition: partition.clone(),
+                ..file
+            });
+        }
+        Ok(())
+    }
+}
+
+/// The values at the end of a way through structs; of no way, NULLs.
+fn values_at<'a>(batch: &'a RecordBatch, way: &[usize]) -> Option<Vec<Literal<'a>>> {
+    fn within<'a>(array: &'a ArrayRef, way: &[usize]) -> Option<Vec<Literal<'a>>> {
+        let Some((first, rest)) = way.split_first() else { return literals(array) };
+        let mut values = within(array.as_struct_opt()?.column(*first), rest)?;
+        (0..values.len()).filter(|row| array.is_null(*row)).for_each(|row| values[row] = Literal::Null);
+        Some(values)
+    }
+    match way.split_first() {
+        Some((first, rest)) => within(batch.column(*first), rest),
+        None => Some(vec![Literal::Null; batch.num_rows()]),
+    }
+}

@@ -1,0 +1,86 @@
+//! Several catalogs in a session, and what a job takes along of them.
+
+use streamkeeper_sql::config;
+use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::session::{ExternalChanges, PlannedJob, Session, StatementResult};
+
+/// What the last statement gives.
+fn run(session: &mut Session, script: &str) -> Result<StatementResult, String> {
+    let mut last = Err("no statement".to_owned());
+    for statement in parse_script(script).map_err(|error| error.message)? {
+        last = Ok(session.execute(&statement.node).map_err(|error| error.message)?);
+    }
+    last
+}
+
+fn shown(session: &mut Session, script: &str) -> String {
+    match run(session, script) {
+        Ok(StatementResult::Table { rows, .. }) => rows.concat().join(" "),
+        Ok(StatementResult::Text(text) | StatementResult::Ok(text)) | Err(text) => text,
+        Ok(StatementResult::Job(job)) => job.name,
+    }
+}
+
+/// The job of a script, which another process plans the same without changing anything.
+fn planned_elsewhere(session: &mut Session, script: &str, then: impl FnOnce()) -> Box<PlannedJob> {
+    let Ok(StatementResult::Job(job)) = run(session, script) else { panic!("{}", shown(session, script)) };
+    then();
+    let mut other = Session::new(config::new());
+    other.set_external_changes(ExternalChanges::Refused);
+    let text = format!("{}; {}", job.definitions.join(";\n"), job.statement.as_deref().unwrap_or(script));
+    let again = run(&mut other, &text);
+    let Ok(StatementResult::Job(again)) = again else { panic!("{again:?}: {text}") };
+    let operators =
+        |job: &PlannedJob| job.graph.vertices.iter().map(|v| v.operators.clone()).collect::<Vec<_>>();
+    assert_eq!(operators(&again), operators(&job));
+    job
+}
+
+#[test]
+fn names_are_of_the_current_catalog_and_those_in_a_view_of_its_own() {
+    let mut session = Session::new(config::new());
+    let script = "CREATE TABLE t (outer_one INT) WITH ('connector' = 'datagen');
+        CREATE CATALOG c COMMENT 'mine' WITH ('type' = 'generic_in_memory'); USE CATALOG c;
+        CREATE TABLE t (inner_one INT) WITH ('connector' = 'datagen'); CREATE DATABASE d;
+        CREATE VIEW d.v AS SELECT * FROM `default`.t; CREATE VIEW default_catalog.default_database.w AS SELECT * FROM t";
+    run(&mut session, script).expect("valid");
+    for (script, expected) in [
+        ("SHOW CATALOGS", "c default_catalog"),
+        ("SHOW CURRENT DATABASE", "default"),
+        ("SHOW DATABASES", "d default"),
+        ("DROP CATALOG c", "catalog `c` is the current one; USE CATALOG another before you drop it"),
+        ("USE CATALOG default_catalog; SHOW TABLES FROM c.d", "v"),
+        ("SHOW DATABASES FROM c LIKE 'de%'", "default"),
+        ("ALTER CATALOG c COMMENT 'ours'; DESCRIBE CATALOG c", "name c type generic_in_memory comment ours"),
+        ("SELECT * FROM e.d.v", "catalog `e` does not exist; there are `c`, `default_catalog`"),
+        ("CREATE VIEW x AS SELECT * FROM w; CREATE VIEW y AS SELECT * FROM t", "OK"),
+    ] {
+        assert_eq!(shown(&mut session, script), expected);
+    }
+    let kept: Vec<String> = session.definitions().into_keys().map(|(_, name)| name).collect();
+    assert_eq!(kept, ["t", "y"], "a cluster keeps no view that needs a catalog of the session");
+    planned_elsewhere(&mut session, "SELECT v.inner_one, x.inner_one, outer_one FROM c.d.v, x, t", || {});
+    session.forget_definitions();
+    assert_eq!(shown(&mut session, "DROP CATALOG c; SHOW TABLES"), "w x");
+}
+
+#[test]
+fn a_job_is_planned_without_the_catalog_that_has_its_tables() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut session = Session::new(config::new());
+    session.set_base_directory(directory.path().to_owned());
+    let script = "CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'w',
+        's3.secret-access-key' = 'hush', 'header.Authorization' = 'hush'); USE CATALOG lake; CREATE TABLE t (`a b` INT)";
+    run(&mut session, script).expect("valid");
+    for script in ["SHOW CREATE CATALOG lake", "DESCRIBE CATALOG EXTENDED lake", "SHOW CREATE TABLE t"] {
+        let text = shown(&mut session, script);
+        assert!(text.contains("******") && !text.contains("hush"), "{text}");
+    }
+    session.set_external_changes(ExternalChanges::Refused);
+    assert!(shown(&mut session, "DROP TABLE t").contains("only planned"));
+    assert_eq!(shown(&mut session, "CREATE TABLE IF NOT EXISTS t (a INT)"), "OK");
+    session.set_external_changes(ExternalChanges::Made);
+    let gone = || std::fs::remove_dir_all(directory.path().join("w")).expect("the warehouse");
+    let job = planned_elsewhere(&mut session, "CREATE TABLE IF NOT EXISTS u AS SELECT * FROM t", gone);
+    assert_eq!(job.sinks, ["lake.default.u"]);
+}

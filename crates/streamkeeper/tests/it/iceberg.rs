@@ -1,0 +1,175 @@
+//! Iceberg tables in a directory, and catalogs in SQL. `cluster/iceberg_tables.py` has other programs read and write them.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use crate::support::{command, fail, run, succeed};
+
+struct Lake(tempfile::TempDir);
+
+impl Lake {
+    fn new(script: &str) -> Self {
+        let lake = Self(tempfile::tempdir().expect("a directory"));
+        lake.rows(&format!("CREATE DATABASE db; USE db; {script}"));
+        lake
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn script(&self, script: &str) -> String {
+        let warehouse = self.path("lake");
+        format!(
+            "CREATE CATALOG lake WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = '{}', 'default-database' = 'db');
+             USE CATALOG lake; {script}",
+            warehouse.display()
+        )
+    }
+
+    /// Sorted, without the header.
+    fn rows(&self, script: &str) -> Vec<String> {
+        let shown = succeed(&self.script(script), &["--quiet", "--format", "csv", "--parallelism", "2"]);
+        let mut rows: Vec<String> = shown.lines().skip(1).map(str::to_owned).collect();
+        rows.sort();
+        rows
+    }
+
+    fn newest(&self, table: &str) -> PathBuf {
+        let directory = self.path("lake/db").join(table).join("metadata");
+        let version = std::fs::read_to_string(directory.join("version-hint.text")).expect("a hint");
+        directory.join(format!("v{version}.metadata.json"))
+    }
+
+    fn metadata(&self, table: &str) -> Value {
+        serde_json::from_slice(&std::fs::read(self.newest(table)).expect("metadata")).expect("JSON")
+    }
+
+    /// As another program would.
+    fn change(&self, table: &str, change: impl FnOnce(&mut Value)) {
+        let mut metadata = self.metadata(table);
+        change(&mut metadata);
+        std::fs::write(self.newest(table), metadata.to_string()).expect("written");
+    }
+}
+
+#[test]
+fn rows_are_appended_overwritten_and_read_as_they_were() {
+    let lake = Lake::new(
+        "CREATE TABLE t (id INT, r ROW<a STRING, b ARRAY<INT>>, p STRING) PARTITIONED BY (p)
+           WITH ('commit.manifest.min-count-to-merge' = '2');
+         INSERT INTO t VALUES (1, ROW('x', ARRAY[1]), 'a'), (2, ROW('y', ARRAY[2]), 'b/c');
+         INSERT INTO t (id) VALUES (3); INSERT INTO t (id, p) VALUES (4, 'a'); INSERT INTO t (id, p) VALUES (5, 'a');
+         SET 'execution.runtime-mode' = 'batch'; INSERT OVERWRITE t (id, p) VALUES (6, 'a')",
+    );
+    let ids = [0, 3].map(|at| lake.metadata("t")["snapshots"][at]["snapshot-id"].clone());
+    let first =
+        "SELECT snapshot_id, operation, summary['added-records'] FROM `t$snapshots` WHERE parent_id IS NULL";
+    assert_eq!(lake.rows(first), [format!("{},append,2", ids[0])]);
+    let with = |options: String| lake.rows(&format!("SELECT id FROM t /*+ OPTIONS({options}) */"));
+    assert_eq!(with(format!("'snapshot-id' = '{}'", ids[1])), ["1", "2", "3", "4", "5"]);
+    assert_eq!(with(format!("'start-snapshot-id' = '{}'", ids[0])), ["3", "4", "5"]);
+    lake.change("t", |metadata| {
+        let fields = &mut metadata["schemas"][0]["fields"];
+        (fields[0]["name"], fields[0]["type"]) = ("wide".into(), "long".into());
+        fields[1]["type"]["fields"][0]["name"] = "renamed".into();
+    });
+    assert_eq!(lake.rows("SELECT wide, t.r.renamed, p FROM t"), ["2,y,b/c", "3,,", "6,,a"]);
+    std::fs::remove_dir_all(lake.path("lake/db/t/data/p=a")).expect("a partition");
+    assert_eq!(lake.rows("SELECT wide FROM t WHERE p >= 'b'"), ["2"], "the other partitions are not read");
+    lake.rows("DROP TABLE t; USE CATALOG default_catalog; DROP DATABASE lake.db");
+    assert!(!lake.path("lake/db").exists());
+}
+
+fn checkpoints(directory: &Path) -> String {
+    format!(
+        "SET 'execution.checkpointing.interval' = '50 ms'; SET 'execution.checkpointing.dir' = '{}';",
+        directory.display()
+    )
+}
+
+#[test]
+fn kills_around_commits_leave_each_row_once_and_each_key_its_last() {
+    let lake = Lake::new(
+        "CREATE TABLE log (n BIGINT, p BIGINT) PARTITIONED BY (p);
+         CREATE TABLE counts (k BIGINT PRIMARY KEY NOT ENFORCED, n BIGINT) WITH ('write.upsert.enabled' = 'true')",
+    );
+    let job = lake.script(&format!(
+        "{} CREATE TEMPORARY TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '2000',
+           'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '2000');
+         EXECUTE STATEMENT SET BEGIN
+           INSERT INTO log SELECT n, MOD(n, 2) FROM numbers;
+           INSERT INTO counts SELECT MOD(n, 4), COUNT(*) FROM numbers GROUP BY MOD(n, 4) HAVING MOD(n, 4) > 0 OR COUNT(*) < 400;
+         END",
+        checkpoints(&lake.path("checkpoints"))
+    ));
+    let from = lake.path("checkpoints").display().to_string();
+    let runs = [(Some("before-commit:1"), "2"), (Some("after-commit:1"), "3"), (None, "1")];
+    for (at, (fault, parallelism)) in runs.into_iter().enumerate() {
+        let arguments = ["--quiet", "--parallelism", parallelism, "--from-checkpoint", &from];
+        let mut command = command(&arguments[..if at == 0 { 3 } else { 5 }]);
+        command.envs(fault.map(|fault| ("STREAMKEEPER_FAULT", fault)));
+        let output = run(command, &job);
+        // On a busy machine the first checkpoint may be the last one.
+        assert!(fault.is_some() || output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(at > 0 || !output.status.success() || !cfg!(debug_assertions), "it was killed");
+    }
+    let batch = "SET 'execution.runtime-mode' = 'batch';";
+    assert_eq!(lake.rows(&format!("{batch} SELECT COUNT(*), COUNT(DISTINCT n) FROM log")), ["2000,2000"]);
+    assert_eq!(lake.rows("SELECT * FROM counts"), ["1,500", "2,500", "3,500"]);
+}
+
+#[test]
+fn rows_of_many_partitions_make_one_file_each() {
+    let lake = Lake::new(
+        "CREATE TEMPORARY TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100000000',
+           'fields.n.kind' = 'sequence', 'fields.n.start' = '1', 'fields.n.end' = '20000');
+         CREATE TABLE t PARTITIONED BY (p) WITH ('write.distribution-mode' = 'hash') AS SELECT n, MOD(n, 50) AS p FROM numbers",
+    );
+    let summary = &lake.metadata("t")["snapshots"][0]["summary"];
+    assert_eq!([&summary["total-data-files"], &summary["total-records"]], ["50", "20000"]);
+}
+
+#[test]
+fn a_session_that_is_repeated_drops_nothing_again() {
+    let lake = Lake::new("CREATE TABLE t (n INT)");
+    let session = lake.path("session.sql").display().to_string();
+    let arguments = ["--quiet", "--format", "csv", "--session", &session];
+    succeed(&lake.script("DROP TABLE t; CREATE TABLE t (n INT); INSERT INTO t VALUES (7)"), &arguments);
+    assert_eq!(succeed("SELECT * FROM t", &arguments), "n\n7\n");
+}
+
+#[test]
+fn what_cannot_be_done_is_refused_with_what_to_do() {
+    let lake = Lake::new("CREATE TABLE t (n INT); INSERT INTO t VALUES (1)");
+    let refused = |script: &str, code, expected: &str| {
+        let told = fail(&lake.script(script), &["--quiet", "--set", "restart-strategy.type=none"], code);
+        assert!(told.contains(expected), "{script}: {told}");
+    };
+    for (script, expected) in [
+        ("CREATE CATALOG h WITH ('type' = 'hive')", "'connector' = 'filesystem'"),
+        ("CREATE CATALOG h WITH ('type' = 'iceberg')", "Use 'catalog-type' = 'rest'"),
+        (
+            "CREATE CATALOG h WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'hdfs://h/w')",
+            "HDFS",
+        ),
+        ("CREATE TABLE u (n INT) WITH ('write.format.default' = 'orc')", "files of ORC"),
+        ("CREATE TABLE u (n INT) WITH ('format-version' = '3')", "written in version 2"),
+        ("CREATE TABLE u (n INT) WITH ('connector' = 'print')", "CREATE TEMPORARY TABLE"),
+        ("CREATE TABLE u (n INT, m AS n + 1)", "LIKE that one"),
+        ("DROP TABLE `..`", "does not exist"),
+        ("USE CATALOG default_catalog; DROP DATABASE lake.db CASCADE", "drop its tables first"),
+        ("SELECT * FROM t /*+ OPTIONS('streaming' = 'true', 'tag' = 'a') */", "does not go with 'tag'"),
+    ] {
+        refused(script, 2, expected);
+    }
+    refused("SELECT * FROM t /*+ OPTIONS('snapshot-id' = '5') */", 1, "there is no snapshot 5");
+    lake.change("t", |metadata| metadata["format-version"] = 3.into());
+    refused("INSERT INTO t VALUES (2)", 1, "format version 3 is only read");
+    let list = lake.metadata("t")["snapshots"][0]["manifest-list"].as_str().expect("a list").to_owned();
+    std::fs::write(&list, &std::fs::read(&list).expect("a list")[..900]).expect("cut");
+    refused("SELECT * FROM t", 1, "cannot be read: it is cut");
+    lake.change("t", |metadata| metadata["schemas"][0]["fields"][0]["type"] = "variant".into());
+    refused("SELECT * FROM t", 2, "variant of format version 3");
+}
