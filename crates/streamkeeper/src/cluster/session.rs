@@ -14,7 +14,7 @@ use streamkeeper_dataflow::config::secret::shown;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_sql::config::time_zone;
 use streamkeeper_sql::error::{ErrorKind, SqlError};
-use streamkeeper_sql::parser::{ShowKind, Statement, parse_script};
+use streamkeeper_sql::parser::{DropKind, ShowKind, Statement, parse_script};
 use streamkeeper_sql::session::{Session, StatementResult};
 use streamkeeper_sql::zone::Zone;
 
@@ -76,17 +76,27 @@ impl ClientSession {
 
     /// The name of what a statement makes or removes of the session's own.
     fn own_name(&self, statement: &Statement) -> Option<String> {
+        let catalog = self.session.catalog();
+        // What is in other catalogs, or needs them, no cluster keeps.
+        let has_others = catalog.catalogs().len() > 1;
         let name = match statement {
+            Statement::CreateCatalog { name, .. } => return Some(format!("catalog {}", name.value)),
+            Statement::Drop(drop) if drop.kind == DropKind::Catalog => {
+                return Some(format!("catalog {}", drop.name.to_string().replace('`', "")));
+            }
+            // Each adds to what is there.
+            Statement::AlterCatalog { .. } => return Some(statement.to_string()),
+            Statement::CreateDatabase { name, .. } if has_others => name,
             Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) => return Some(format!("'{key}")),
             Statement::AddJar(jar) | Statement::RemoveJar(jar) => return Some(format!("jar {jar}")),
-            Statement::CreateTable(create) if create.temporary => &create.name.0,
-            Statement::CreateView(create) if create.temporary => &create.name,
+            Statement::CreateTable(create) if create.temporary || has_others => &create.name.0,
+            Statement::CreateView(create) if create.temporary || has_others => &create.name,
             Statement::CreateFunction(create) => &create.name,
             Statement::CreateModel(create) => &create.name,
             Statement::Drop(drop) => &drop.name,
             _ => return None,
         };
-        Some(format!("{}.{}", self.session.catalog().current_database(), name.to_string().replace('`', "")))
+        Some(catalog.current().object(name.to_string().replace('`', "")).to_string())
     }
 
     /// Goes back to what the session began with, key by key: all at once would set the process's way to S3 as well.
