@@ -58,8 +58,8 @@ pub(crate) struct Dispatcher {
     /// What ZooKeeper showed last.
     members: Arc<TaskManagers>,
     documents: Arc<JobsView>,
-    /// Had slots before this leader: whether they are dead is found out.
-    probed: BTreeSet<WorkerId>,
+    /// Had slots before this leader: whether they are dead is found out, at these addresses.
+    probed: BTreeMap<WorkerId, String>,
     /// Their ports refuse connections.
     dead: BTreeSet<WorkerId>,
     /// Jobs that have ended under this leader, while ZooKeeper may still show them.
@@ -109,7 +109,7 @@ impl Dispatcher {
             slots,
             members,
             documents: Arc::default(),
-            probed: BTreeSet::new(),
+            probed: BTreeMap::new(),
             dead: BTreeSet::new(),
             ended: BTreeSet::new(),
             archive: Archive::default(),

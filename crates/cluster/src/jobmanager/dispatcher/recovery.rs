@@ -88,7 +88,9 @@ impl Dispatcher {
             lock(&self.slots).reserve(id, details.slots.clone());
             // One that is not in ZooKeeper may have lost its session, and nothing else.
             for worker in details.workers() {
-                if !self.task_managers.contains_key(&worker.id) && self.probed.insert(worker.id.clone()) {
+                if !self.task_managers.contains_key(&worker.id)
+                    && self.probed.insert(worker.id.clone(), worker.exchange_address.clone()).is_none()
+                {
                     self.effects.push(Effect::Probe(worker.id, worker.exchange_address));
                 }
             }
@@ -100,10 +102,16 @@ impl Dispatcher {
     pub(super) fn start_reconciled(&mut self) {
         let ready: Vec<JobId> = {
             let slots = lock(&self.slots);
+            // A process that is started again with a fixed port answers at that of the dead one.
+            let has_successor = |worker: &WorkerId| {
+                let address = self.probed.get(worker).filter(|address| !address.is_empty());
+                let mut members = self.task_managers.keys().filter_map(|other| slots.member(other));
+                members.any(|member| Some(&member.worker.exchange_address) == address)
+            };
             let answer = |id: &JobId, worker: &WorkerId| match self.task_managers.get(worker) {
                 Some(known) if !known.pending.contains_key(id) => Answer::Here,
                 Some(_) if slots.is_connected(worker) => Answer::Due,
-                None if self.dead.contains(worker) => Answer::Here,
+                None if self.dead.contains(worker) || has_successor(worker) => Answer::Here,
                 _ => Answer::Unknown,
             };
             let is_ready = |id: &JobId, job: &ManagedJob| match &job.phase {

@@ -111,6 +111,16 @@ fn a_job_starts_once_each_of_its_task_managers_has_answered_or_is_dead() {
 }
 
 #[test]
+fn a_job_does_not_wait_for_a_task_manager_whose_port_another_one_has() {
+    let mut steps = Steps::of_job_on(&["killed"]);
+    assert_eq!(steps.register("elsewhere", &[]), ["admit elsewhere"]);
+    let worker = Worker { id: "next".into(), exchange_address: "killed:1".into() };
+    let registration = Registration { worker, slots: 1, jobs: BTreeSet::new() };
+    let told = steps.take(Event::Message("next".into(), FromTaskManager::Register(registration)));
+    assert_eq!(told, ["admit next", "start 1 with []"]);
+}
+
+#[test]
 fn what_is_reported_before_there_is_a_master_reaches_it_in_order() {
     let mut steps = Steps::of_job_on(&["a"]);
     steps.register("a", &[JOB]);
