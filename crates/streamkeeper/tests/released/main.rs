@@ -34,6 +34,7 @@ programs! {
     late_flights: "86eee26/programs/late_flights.rs",
     word_count: "86eee26/programs/word_count.rs",
     zookeeper_to_print: "86eee26/programs/zookeeper_to_print.rs",
+    kafka_totals: "fa0267de/programs/kafka_totals.rs",
 }
 
 mod snippets {
@@ -44,7 +45,7 @@ fn main() {
     if let Ok(name) = std::env::var(PROGRAM) {
         std::process::exit(i32::from(!run(&name)));
     }
-    // The others need a ZooKeeper.
+    // The others need a ZooKeeper, or Kafka.
     for (program, arguments, line) in [
         ("word_count", &["LICENSE", "--parallelism", "2"][..], "(apache, 1)"),
         ("flight_sessions", &["--set", "parallelism.default=1"], ": 2 flights, "),
