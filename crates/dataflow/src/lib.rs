@@ -11,7 +11,7 @@
 //! - [`results`]: the rows of a query, for a client that fetches them
 //! - [`live_config`]: what may change under a running job, at a barrier
 //! - [`spill`]: state that has no room in memory
-//! - [`store`]: the contract for keyed state; [`keyed_state`], [`timers`]: the heap backend, by key group; [`state`]: what an operator hands to a checkpoint and gets back from one
+//! - [`store`]: the contract for keyed state; [`state`]: what an operator hands to a checkpoint and gets back from one
 mod alarm;
 mod arrow_batch;
 pub mod arrow_codec;
@@ -32,7 +32,6 @@ pub mod hot_key;
 pub mod in_flight;
 pub mod job;
 pub mod key_group;
-pub mod keyed_state;
 pub mod live_config;
 mod mailbox;
 pub mod metrics;
@@ -54,6 +53,5 @@ pub mod state;
 pub mod store;
 pub mod task;
 pub mod time;
-pub mod timers;
 
 pub use error::{Error, OperatorError, OperatorResult};

@@ -112,7 +112,7 @@ impl<'a> StateWriter<'a> {
     ///
     /// # Errors
     /// When they cannot be stored.
-    pub(crate) fn complete(&mut self, name: &str) -> OperatorResult<()> {
+    pub fn complete(&mut self, name: &str) -> OperatorResult<()> {
         let is_it = |segment: &StateSegment| segment.name == name && segment.kind == StateKind::Keyed;
         match (&mut self.take, self.segments.iter().position(is_it)) {
             (Some(take), Some(at)) => take(self.segments.remove(at)),
@@ -121,7 +121,7 @@ impl<'a> StateWriter<'a> {
     }
 
     /// Whether keyed state is kept at all.
-    pub(crate) fn takes_keyed(&self) -> bool {
+    pub fn takes_keyed(&self) -> bool {
         !self.without_keyed
     }
 

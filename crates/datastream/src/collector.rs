@@ -5,7 +5,10 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::chain::Push;
 
-/// Takes the records that a function emits; they go on when it returns.
+/// So many records are worth passing on.
+const FULL: usize = 1024;
+
+/// Takes the records that a function emits; they go on after it has returned.
 #[derive(Debug)]
 pub struct Collector<O> {
     records: Vec<(O, Timestamp)>,
@@ -35,6 +38,12 @@ impl<O> Collector<O> {
     #[inline]
     pub(crate) fn at(&mut self, timestamp: Timestamp) {
         self.timestamp = timestamp;
+    }
+
+    /// Whether it holds so many that no more should wait for others.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        self.records.len() >= FULL
     }
 
     /// Passes everything on.

@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use futures_core::Stream;
 use streamkeeper_dataflow::batch::Records;
-use streamkeeper_dataflow::config::{Config, file};
+use streamkeeper_dataflow::config::{Config, file, state_memory};
 use streamkeeper_dataflow::graph::{JobGraph, SourceNode};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::source::Source;
+use streamkeeper_dataflow::spill::memory::StateMemory;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Data;
@@ -414,6 +415,10 @@ impl StreamExecutionEnvironment {
         let documents = self.documents.take();
         let config = self.config.borrow();
         streamkeeper_files::settings::configure(config.entries());
+        // That of the first job counts for the process.
+        if !StateMemory::is_configured() {
+            state_memory(&config, None).configure();
+        }
         let (settings, implied) = config.job_of(&graph);
         if let Some(note) = implied {
             eprintln!("{note}");

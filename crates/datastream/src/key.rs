@@ -12,7 +12,7 @@ use streamkeeper_dataflow::key_group::{self, fold, hash_bytes, hash_i64, hash_i1
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
-use crate::state::StateBackend;
+use crate::state::{Found, Keys};
 
 /// A value whose key group never changes.
 #[diagnostic::on_unimplemented(
@@ -192,20 +192,19 @@ where
     }
 }
 
-/// Makes the key of a record the current key of a state backend.
+/// Finds the key of a record among those of a state backend.
 pub trait CurrentKey<T>: Clone + Send + Sync + 'static {
     /// The key, as it is kept in state.
     type Key: Key;
 
-    /// Makes the key of `value` the current one. Returns it as it is kept, and its key group.
+    /// Finds the key of `value`, which is added if it is not there.
     ///
     /// # Errors
     /// When the subtask does not own the key group.
-    fn enter<'a>(
-        &self,
-        value: &T,
-        backend: &'a mut StateBackend<Self::Key>,
-    ) -> OperatorResult<(&'a Self::Key, u16)>;
+    fn find(&self, value: &T, keys: &mut Keys<Self::Key>) -> OperatorResult<Found>;
+
+    /// The hash of the key of `value`, and whether it is there.
+    fn locate(&self, value: &T, keys: &Keys<Self::Key>) -> (u64, bool);
 }
 
 impl<T, S: KeySelector<T>> CurrentKey<T> for S
@@ -215,15 +214,13 @@ where
     type Key = S::Key;
 
     #[inline]
-    fn enter<'a>(
-        &self,
-        value: &T,
-        backend: &'a mut StateBackend<S::Key>,
-    ) -> OperatorResult<(&'a S::Key, u16)> {
-        self.with(value, |key| {
-            let key_group = backend.key_group(key.key_hash());
-            backend.set_current_key(key_group, key).map(|kept| (kept, key_group))
-        })
+    fn find(&self, value: &T, keys: &mut Keys<S::Key>) -> OperatorResult<Found> {
+        self.with(value, |key| keys.find(key))
+    }
+
+    #[inline]
+    fn locate(&self, value: &T, keys: &Keys<S::Key>) -> (u64, bool) {
+        self.with(value, |key| (key.key_hash(), keys.contains(key)))
     }
 }
 
@@ -239,14 +236,18 @@ where
     type Key = S1::Key;
 
     #[inline]
-    fn enter<'a>(
-        &self,
-        value: &Either<A, B>,
-        backend: &'a mut StateBackend<S1::Key>,
-    ) -> OperatorResult<(&'a S1::Key, u16)> {
+    fn find(&self, value: &Either<A, B>, keys: &mut Keys<S1::Key>) -> OperatorResult<Found> {
         match value {
-            Either::First(value) => self.0.enter(value, backend),
-            Either::Second(value) => self.1.enter(value, backend),
+            Either::First(value) => self.0.find(value, keys),
+            Either::Second(value) => self.1.find(value, keys),
+        }
+    }
+
+    #[inline]
+    fn locate(&self, value: &Either<A, B>, keys: &Keys<S1::Key>) -> (u64, bool) {
+        match value {
+            Either::First(value) => self.0.locate(value, keys),
+            Either::Second(value) => self.1.locate(value, keys),
         }
     }
 }

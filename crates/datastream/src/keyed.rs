@@ -1,15 +1,12 @@
 //! Keyed streams: records with the same key meet in one subtask, and share state.
 
 use std::marker::PhantomData;
-use std::ops::Range;
 use std::rc::Rc;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::key_group::key_group;
-use streamkeeper_dataflow::keyed_state::KeyedState;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
+use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
 use crate::Data;
@@ -17,9 +14,9 @@ use crate::aggregate::AggregateFunction;
 use crate::begin::FromPorts;
 use crate::chain::{Logic, Push, Stage, Then};
 use crate::env::Topology;
-use crate::key::{Key, KeyHash, KeySelector};
+use crate::key::{Key, KeySelector};
 use crate::process::{KeyedProcess, KeyedProcessFunction};
-use crate::state::{Layout, Schema};
+use crate::state::Values;
 use crate::stream::DataStream;
 
 /// A stream whose records have keys.
@@ -34,9 +31,6 @@ impl<T: Data, S: KeySelector<T>> Clone for KeyedStream<T, S> {
         Self { topology: self.topology.clone(), from: self.from.clone(), selector: self.selector.clone() }
     }
 }
-
-/// Name of the state of a rolling fold.
-const VALUE: &str = "value";
 
 /// A keyed operator at the beginning of its task.
 pub type Keyed<T, G> = Then<FromPorts<T>, G>;
@@ -157,13 +151,11 @@ pub struct Rolling<G, S> {
     selector: S,
 }
 
-/// A rolling fold at work. It needs no slots: its one value is kept with the key.
+/// A rolling fold at work.
 pub struct RollingLogic<T, G: Fold<S::Key, T>, S: KeySelector<T>> {
     fold: G,
     selector: S,
-    values: KeyedState<S::Key, G::Value>,
-    max_parallelism: u16,
-    key_groups: Range<u16>,
+    values: Option<Values<S::Key, G::Value>>,
     records: PhantomData<fn(T)>,
 }
 
@@ -178,18 +170,9 @@ where
         RollingLogic {
             fold: self.fold.clone(),
             selector: self.selector.clone(),
-            values: KeyedState::default(),
-            max_parallelism: 1,
-            key_groups: 0..0,
+            values: None,
             records: PhantomData,
         }
-    }
-}
-
-impl<T: Data, S: KeySelector<T>, G: Fold<S::Key, T>> RollingLogic<T, G, S> {
-    /// What the checkpoint says of the types.
-    fn layout() -> Layout {
-        Layout::default().words("fold by ").of::<S::Key>().words(": ").of::<G::Value>()
     }
 }
 
@@ -200,49 +183,40 @@ where
     type Out = G::Out;
 
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        self.max_parallelism = context.max_parallelism;
-        self.key_groups = context.key_groups.clone();
-        let reading =
-            Self::layout().reading(&context.restored, (VALUE, StateKind::Keyed), |[key, value]| {
-                Schema::list(Schema::tuple([key, value]))
-            })?;
-        for frame in context.restored.keyed(VALUE, reading.written())? {
-            for (key, value) in reading.read::<Vec<(S::Key, G::Value)>>(VALUE, &frame?.1)? {
-                self.values.entry::<S::Key>(&key, || value);
-            }
-        }
+        self.values = Some(Values::open(None, context)?);
         Ok(())
     }
 
     fn reassign(&mut self, before: Self, context: &OperatorContext) -> OperatorResult<()> {
-        self.values = before.values;
-        if let Some(kept) = context.keeps_of(&before.key_groups) {
-            self.values.retain(|key| kept.keeps(key.key_hash()));
-        }
-        self.open(context)
+        self.values = Some(Values::open(before.values, context)?);
+        Ok(())
     }
 
-    #[inline]
     fn element<N: Push<G::Out>>(
         &mut self,
-        record: T,
+        value: T,
         timestamp: Timestamp,
         next: &mut N,
     ) -> OperatorResult<()> {
-        let Self { fold, selector, values, .. } = self;
-        let (key, value) = selector.with(&record, |key| values.entry(key, || fold.empty()));
-        let out = fold.fold(key, value, record);
-        next.push(out, timestamp)
+        self.elements(std::iter::once(value), vec![timestamp], next)
+    }
+
+    fn elements<N: Push<G::Out>>(
+        &mut self,
+        values: impl Iterator<Item = T>,
+        timestamps: Vec<Timestamp>,
+        next: &mut N,
+    ) -> OperatorResult<()> {
+        let Self { fold, selector, values: Some(kept), .. } = self else { return Ok(()) };
+        let records: Vec<T> = values.collect();
+        kept.prepare(&records, selector)?;
+        records.into_iter().zip(timestamps).try_for_each(|(record, timestamp)| {
+            let (key, value) = selector.with(&record, |key| kept.entry(key, || fold.empty()));
+            next.push(fold.fold(key, value, record), timestamp)
+        })
     }
 
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let max = self.max_parallelism;
-        let key_group = move |key: &S::Key| key_group(key.key_hash(), max);
-        let layout = Self::layout();
-        let values = self.values.snapshot(VALUE, layout.text().to_owned(), key_group);
-        Ok(Some(Box::new(move |writer| {
-            layout.write_types(writer)?;
-            values(writer)
-        })))
+        self.values.as_mut().map(Values::snapshot).transpose()
     }
 }

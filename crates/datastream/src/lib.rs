@@ -110,6 +110,7 @@ pub use side::{OutputTag, Sides};
 pub use sink::Collected;
 pub use stream::{DataStream, DataStreamSink};
 pub use streamkeeper_dataflow::batch::{Either, Records};
+pub use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 pub use watermark::{
     AssignLogic, AssignTimestampsAndWatermarks, BoundedOutOfOrderness, NoWatermarks, RecordTimestamps,
     TimestampAssigner, WatermarkGenerator, WatermarkOutput, WatermarkStrategy,

@@ -38,6 +38,23 @@ pub struct DataStream<T: Data, P: Pipeline<Out = T> = FromPorts<T>> {
     pub(crate) pipeline: P,
 }
 
+/// A task that is complete, so that several operators can read what it gives.
+#[diagnostic::on_unimplemented(
+    message = "this stream can be read by one operator only",
+    label = "it is not shared",
+    note = "call `shared()` on it first: that stream can be cloned, and has side outputs"
+)]
+pub trait Shared<T> {
+    /// Where its records come from.
+    fn ports(&self) -> &FromPorts<T>;
+}
+
+impl<T> Shared<T> for FromPorts<T> {
+    fn ports(&self) -> &Self {
+        self
+    }
+}
+
 impl<T: Data> Clone for DataStream<T> {
     fn clone(&self) -> Self {
         Self { topology: self.topology.clone(), pipeline: self.pipeline.clone() }
@@ -369,17 +386,32 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
     }
 }
 
-impl<T: Data> DataStream<T> {
+impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
+    /// The same records for another operator, of a stream that is [`DataStream::shared`].
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "it does; by this one the compiler says what other streams lack"
+    )]
+    pub fn clone(&self) -> Self
+    where
+        P: Shared<T>,
+    {
+        Self::new(self.topology.clone(), self.pipeline.clone())
+    }
+
     /// The records that the operator before [`DataStream::shared`] emitted to a side output.
-    pub fn side_output<X: Data>(&self, tag: &OutputTag<X>) -> DataStream<X> {
-        let upstreams = self.pipeline.upstreams.iter().map(|upstream| Upstream {
+    pub fn side_output<X: Data>(&self, tag: &OutputTag<X>) -> DataStream<X>
+    where
+        P: Shared<T>,
+    {
+        let upstreams = self.pipeline.ports().upstreams.iter().map(|upstream| Upstream {
             port: self.topology.graph.borrow_mut().side_output(upstream.port, tag.id()),
             exchange: Exchange::Forward,
             parallelism: upstream.parallelism,
             uid: format!("{}:{}", upstream.uid, tag.id()),
         });
         let upstreams: Vec<_> = upstreams.collect();
-        let parallelism = self.pipeline.parallelism;
+        let parallelism = self.pipeline.ports().parallelism;
         DataStream::new(self.topology.clone(), FromPorts { upstreams, parallelism })
     }
 }

@@ -12,15 +12,15 @@ from mutate import main  # noqa: E402
 # name, file, text, text in its place
 MUTATIONS = [
     ("restored splits wait in the enumerator", "dataflow/src/job/master/deploy.rs", "for i in 0..begun.max(parallelism) {", "for i in 0..begun.max(parallelism).min(0) {"),
-    ("event timers are not in the snapshot", "datastream/src/process/timers.rs", "event.write(EVENT_TIMERS, writer)?;", "let _ = &event;"),
-    ("processing timers are not in the snapshot", "datastream/src/process/timers.rs", "processing.write(PROCESSING_TIMERS, writer)", "{ let _ = (&processing, writer); Ok(()) }"),
-    ("event timers are not restored", "datastream/src/process/timers.rs", "        self.event.adopt(EVENT_TIMERS, &context.restored)?;\n", ""),
+    ("event timers are not in the snapshot", "datastream/src/state/timers.rs", "BOTH.into_iter().zip(all) {", "BOTH.into_iter().zip(all).skip(1) {"),
+    ("processing timers are not in the snapshot", "datastream/src/state/timers.rs", "BOTH.into_iter().zip(all) {", "BOTH.into_iter().zip(all).take(1) {"),
+    ("event timers are not restored", "datastream/src/state/backend.rs", "for domain in TimeDomain::BOTH {", "for domain in [TimeDomain::ProcessingTime] {"),
 ] + [
-    (f"{kind} state is not restored", "datastream/src/state/backend.rs", "in restored.keyed(&name, &shape)? {", f'in restored.keyed(&name, &shape)?.filter(|_| kind != "{kind}") {{')
+    (f"{kind} state is not restored", "datastream/src/state/backend.rs", "in restored.keyed(&name, reading.written())? {", f'in restored.keyed(&name, reading.written())?.filter(|_| kind != "{kind}") {{')
     for kind in ("value", "list", "map", "reducing", "aggregating")
 ] + [
-    ("a rolling fold has no snapshot", "datastream/src/keyed.rs", "Ok(Some(self.values.snapshot(VALUE, Self::shape(), key_group)))", "let _ = key_group; Ok(None)"),
-    ("broadcast state is not restored", "datastream/src/broadcast/state.rs", "restored.union(&self.name, &shape::<UK, UV>())? {", "restored.union(&self.name, &shape::<UK, UV>())?.take(0) {"),
+    ("a rolling fold has no snapshot", "datastream/src/keyed.rs", "self.values.as_mut().map(Values::snapshot).transpose()", "Ok(None)"),
+    ("broadcast state is not restored", "datastream/src/broadcast/state.rs", "restored.union(&self.name, reading.written())? {", "restored.union(&self.name, reading.written())?.take(0) {"),
     ("broadcast state is written by a subtask that need not be there", "datastream/src/broadcast/process.rs", "|_| self.subtask == 0", "|_| self.subtask == 1"),
     ("broadcast state beside keyed state is not in the snapshot", "datastream/src/broadcast/keyed.rs", "|_| self.subtask == 0", "|_| false"),
     ("records in flight are not in the snapshot", "datastream/src/async_io/operator.rs", "        if records.is_empty() {", "        if true {"),
@@ -29,8 +29,11 @@ MUTATIONS = [
     ("results that wait for their turn are not in the snapshot", "datastream/src/async_io/queue.rs", "        self.records.values().map(|record| (&record.value, record.timestamp))", "        self.records.iter().filter(|(n, _)| !self.segments.iter().any(|s| s.done.iter().any(|(d, _)| d == *n))).map(|(_, record)| (&record.value, record.timestamp))"),
     ("ordered results leave as they come", "datastream/src/async_io/queue.rs", "if !open || self.mode == OutputMode::Ordered {", "if !open {"),
     ("a key's state is not in the snapshot", "datastream/src/state/table.rs", "let mut values = self.values.borrow().clone();", "let mut values = self.values.borrow().clone(); values.truncate(values.len().saturating_sub(1));"),
-    ("panes of aligned windows are not restored", "datastream/src/window/aligned.rs", "in restored.keyed(CONTENTS, &self.shape())? {", "in restored.keyed(CONTENTS, &self.shape())?.take(0) {"),
-    ("windows by key are not restored", "datastream/src/window/store.rs", "in restored.keyed(CONTENTS, &Self::shape())? {", "in restored.keyed(CONTENTS, &Self::shape())?.take(0) {"),
+    ("panes of aligned windows are not restored", "datastream/src/window/aligned.rs", "in restored.keyed(CONTENTS, reading.written())? {", "in restored.keyed(CONTENTS, reading.written())?.take(0) {"),
+    ("windows by key are not restored", "datastream/src/window/store.rs", "in restored.keyed(CONTENTS, reading.written())? {", "in restored.keyed(CONTENTS, reading.written())?.take(0) {"),
+    ("keys on disk are not in the snapshot", "datastream/src/state/cold/disk.rs", "if rows.is_empty() || !writer.takes_keyed() {", "if true {"),
+    ("timers of keys on disk do not fire", "datastream/src/state/held.rs", "leaving.due(place, domain, time);", ""),
+    ("timers in memory overtake those on disk", "datastream/src/state/cold/mod.rs", "first(hot).is_none_or(|first| due < first)", "first(hot).is_none_or(|first| first > now)"),
     ("rows of side outputs stay behind", "datastream/src/process/keyed.rs", "        self.runtime.sides.flush();\n        Ok(())\n", "        Ok(())\n"),
     ("the barrier overtakes rows of side outputs", "dataflow/src/output.rs", "        self.drain_sides()?;\n        self.edges.0.iter_mut().try_for_each(|edge| edge.broadcast(control))?;", "        self.edges.0.iter_mut().try_for_each(|edge| edge.broadcast(control))?;"),
     ("the barrier overtakes rows that wait to be coalesced", "dataflow/src/exchange.rs", "        self.flush()?;\n        let control = ||", "        let control = ||"),
@@ -45,4 +48,4 @@ MUTATIONS = [
     ("a source's rows overtake the barrier", "dataflow/src/task/source.rs", "        if let BarrierKind::Stop { drain } = barrier.kind {\n", "        if let Poll::Batch { split, batch } = self.reader.poll(self.shared.clock.now_ms())? { self.on_batch(&split, batch)?; }\n        if let BarrierKind::Stop { drain } = barrier.kind {\n"),
 ]
 
-main("crates", MUTATIONS, ["-p", "streamkeeper-datastream", "--test", "it"], ["--", "recovery", "restored_splits"], 1200, RECOVERY_SEEDS="0..4", RECOVERY_TIMEOUT_S="10")
+main("crates", MUTATIONS, ["-p", "streamkeeper-datastream", "--lib", "--test", "it"], ["--", "recovery", "restored_splits", "harness::tests"], 1200, RECOVERY_SEEDS="0..4", RECOVERY_TIMEOUT_S="10")

@@ -6,13 +6,13 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Either;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::state::BroadcastDescriptor;
 use crate::Data;
@@ -158,12 +158,15 @@ impl<K: Key + Sync, State> KeyedBroadcastContext<'_, K, State> {
     /// # Errors
     /// The first of `apply`, which is not called for further keys then.
     pub fn apply_to_keyed_state(&mut self, mut apply: impl FnMut(&K, &mut State) -> Result) -> Result {
-        for (key_group, key) in self.backend.keys() {
-            self.backend.set_current_key(key_group, &key)?;
-            apply(&key, self.state)?;
-            self.backend.release();
-        }
-        Ok(())
+        let mut failure = None;
+        let visited = self.backend.visit_all(|key| {
+            apply(key, self.state).map_err(|error| {
+                let told = OperatorError::recoverable(&error);
+                failure = Some(error);
+                told
+            })
+        });
+        failure.map_or_else(|| Ok(visited?), Err)
     }
 }
 
@@ -315,6 +318,24 @@ where
             .process_broadcast_element(value, broadcast, &mut context, out)
             .map_err(operator_error)?;
         out.drain(next)
+    }
+
+    fn elements<N: Push<F::Out>>(
+        &mut self,
+        values: impl Iterator<Item = Either<I, R>>,
+        timestamps: Vec<Timestamp>,
+        next: &mut N,
+    ) -> OperatorResult<()> {
+        let values: Vec<Either<I, R>> = values.collect();
+        if values.iter().any(|value| matches!(value, Either::Second(_))) {
+            let mut records = values.into_iter().zip(timestamps);
+            return records.try_for_each(|(value, timestamp)| self.element(value, timestamp, next));
+        }
+        let main = values.into_iter().filter_map(|value| match value {
+            Either::First(value) => Some(value),
+            Either::Second(_) => None,
+        });
+        self.main.elements(main, timestamps, next)
     }
 
     fn watermark<N: Push<F::Out>>(

@@ -24,8 +24,7 @@ impl<T: 'static> Feed for Records<T> {
 
     #[inline]
     fn feed<P: Push<T>>(self, chain: &mut P) -> OperatorResult<()> {
-        let mut records = self.values.into_iter().zip(self.timestamps);
-        records.try_for_each(|(value, timestamp)| chain.push(value, timestamp))
+        chain.push_all(self.values.into_iter(), self.timestamps)
     }
 }
 
@@ -36,12 +35,10 @@ impl<A: 'static, B: 'static> Feed for Either<Records<A>, Records<B>> {
     fn feed<P: Push<Either<A, B>>>(self, chain: &mut P) -> OperatorResult<()> {
         match self {
             Self::First(batch) => {
-                let mut records = batch.values.into_iter().zip(batch.timestamps);
-                records.try_for_each(|(value, timestamp)| chain.push(Either::First(value), timestamp))
+                chain.push_all(batch.values.into_iter().map(Either::First), batch.timestamps)
             }
             Self::Second(batch) => {
-                let mut records = batch.values.into_iter().zip(batch.timestamps);
-                records.try_for_each(|(value, timestamp)| chain.push(Either::Second(value), timestamp))
+                chain.push_all(batch.values.into_iter().map(Either::Second), batch.timestamps)
             }
         }
     }

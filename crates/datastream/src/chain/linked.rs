@@ -128,4 +128,13 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Push<I> for Linked<S, N, I> {
     fn push(&mut self, value: I, timestamp: Timestamp) -> OperatorResult<()> {
         self.logic.element(value, timestamp, &mut self.next)
     }
+
+    #[inline]
+    fn push_all(
+        &mut self,
+        values: impl Iterator<Item = I>,
+        timestamps: Vec<Timestamp>,
+    ) -> OperatorResult<()> {
+        self.logic.elements(values, timestamps, &mut self.next)
+    }
 }

@@ -53,6 +53,17 @@ pub trait Logic<I> {
         next: &mut N,
     ) -> OperatorResult<()>;
 
+    /// A batch, of which a task's first operator is told whole: who keeps something by key finds all its keys at once.
+    #[inline]
+    fn elements<N: Push<Self::Out>>(
+        &mut self,
+        values: impl Iterator<Item = I>,
+        timestamps: Vec<Timestamp>,
+        next: &mut N,
+    ) -> OperatorResult<()> {
+        values.zip(timestamps).try_for_each(|(value, timestamp)| self.element(value, timestamp, next))
+    }
+
     /// Returns the watermark to forward.
     fn watermark<N: Push<Self::Out>>(
         &mut self,

@@ -53,4 +53,17 @@ pub trait Push<I>: Running {
     /// # Errors
     /// Those of the operators.
     fn push(&mut self, value: I, timestamp: Timestamp) -> OperatorResult<()>;
+
+    /// Takes a batch of records with their event times.
+    ///
+    /// # Errors
+    /// Those of the operators: the first record that fails is the last.
+    #[inline]
+    fn push_all(
+        &mut self,
+        values: impl Iterator<Item = I>,
+        timestamps: Vec<Timestamp>,
+    ) -> OperatorResult<()> {
+        values.zip(timestamps).try_for_each(|(value, timestamp)| self.push(value, timestamp))
+    }
 }

@@ -8,6 +8,7 @@ use streamkeeper_dataflow::batch::{Either, Records};
 use streamkeeper_dataflow::graph::{Exchange, OperatorNode};
 use streamkeeper_dataflow::key_group::DEFAULT_MAX_PARALLELISM;
 use streamkeeper_dataflow::operator::{Operator, OperatorFactory};
+use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::{HarnessSnapshot, OperatorHarness};
@@ -100,7 +101,13 @@ impl<I: Data + Sync, O: Data> OperatorHarness<Records<I>, O> {
         let stream = job(input(&topology, "input"));
         let route = Arc::new(route(&stream.pipeline.begin().upstreams));
         let OperatorNode { uid, factory, .. } = operators(stream, &["input"])?;
-        Self::open(Harnessed { uid, factory, inputs: 1, route }, &HarnessSnapshot::default(), 0, 1, 0)
+        Self::open(
+            Harnessed { uid, factory, inputs: 1, route },
+            &HarnessSnapshot::default(),
+            0,
+            1,
+            (0, StateMemory::of_process()),
+        )
     }
 
     /// Gives a record to the operators.
@@ -149,7 +156,13 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
             Either::Second(batch) => second(batch),
         });
         let OperatorNode { uid, factory, .. } = operators(stream, &["first", "second"])?;
-        Self::open(Harnessed { uid, factory, inputs: 2, route }, &HarnessSnapshot::default(), 0, 1, 0)
+        Self::open(
+            Harnessed { uid, factory, inputs: 2, route },
+            &HarnessSnapshot::default(),
+            0,
+            1,
+            (0, StateMemory::of_process()),
+        )
     }
 
     /// Gives a record to the first input.

@@ -19,6 +19,7 @@ use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, range_of};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, OperatorFactory};
 use streamkeeper_dataflow::side_output::SideOutputs;
+use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::state::{RestoredState, StateWriter};
 use streamkeeper_dataflow::time::{Clock, MAX_WATERMARK, MIN_WATERMARK, ManualClock, Timestamp};
 
@@ -101,12 +102,12 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         snapshot: &HarnessSnapshot,
         subtask: usize,
         parallelism: usize,
-        now_ms: Timestamp,
+        (now_ms, memory): (Timestamp, Arc<StateMemory>),
     ) -> Result<Self, Error> {
         let input::Harnessed { uid, factory, inputs, route } = operator;
         checked_range(subtask, parallelism)?;
         let clock = Arc::new(ManualClock::new(now_ms));
-        let context = context(&uid, snapshot, (subtask, parallelism), 0..0, clock.clone())?;
+        let context = context(&uid, snapshot, (subtask, parallelism), 0..0, clock.clone(), memory)?;
         let mut operator = factory();
         operator.open(&context)?;
         operator.on_config(&context.config)?;
@@ -140,7 +141,13 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
             inputs: self.inputs.len(),
             route: self.route.clone(),
         };
-        Self::open(operator, snapshot, subtask, parallelism, self.clock.now_ms())
+        Self::open(
+            operator,
+            snapshot,
+            subtask,
+            parallelism,
+            (self.clock.now_ms(), self.context.memory.clone()),
+        )
     }
 
     /// Another subtask of the same operators, without any state.
@@ -166,7 +173,8 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         let key_groups = checked_range(subtask, parallelism)?;
         let start = key_groups.start.max(before.start);
         let kept = start..key_groups.end.min(before.end).max(start);
-        let context = context(&self.uid, snapshot, (subtask, parallelism), kept, self.clock.clone())?;
+        let (clock, memory) = (self.clock.clone(), self.context.memory.clone());
+        let context = context(&self.uid, snapshot, (subtask, parallelism), kept, clock, memory)?;
         self.operator.reassign(&context)?;
         self.operator.on_config(&context.config)?;
         self.context = context.without_state();
@@ -357,12 +365,14 @@ fn context(
     (subtask, parallelism): (usize, usize),
     kept: Range<u16>,
     clock: Arc<ManualClock>,
+    memory: Arc<StateMemory>,
 ) -> Result<OperatorContext, Error> {
     let detached = OperatorContext::detached(uid, subtask, parallelism);
     let mine = |group| detached.key_groups.contains(&group) && !kept.contains(&group);
     Ok(OperatorContext {
         config: snapshot.config.clone(),
         clock,
+        memory,
         restored: RestoredState::share(&snapshot.of(uid), subtask, parallelism, mine)?,
         kept,
         segments: Arc::new(snapshot.segments.clone()),

@@ -11,14 +11,13 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::timers::{BothTimers, TimeDomain};
 use super::{KeyedContext, OpenContext, Runtime, TaskInfo};
 use crate::Data;
 use crate::chain::{Logic, Push, Stage};
 use crate::collector::Collector;
 use crate::error::{Result, operator_error};
 use crate::key::CurrentKey;
-use crate::state::StateBackend;
+use crate::state::{FOUND_AT_ONCE, Found, StateBackend, TimeDomain};
 
 /// A function of one record and what it keeps for the record's key. `State` holds the states that `open` declared.
 #[diagnostic::on_unimplemented(
@@ -84,8 +83,9 @@ pub struct KeyedProcessLogic<I, F: KeyedProcessFunction<S::Key, I>, S: CurrentKe
 
 pub(crate) struct RunningKeyed<K, State> {
     pub(crate) backend: StateBackend<K>,
-    timers: BothTimers<K>,
     pub(crate) state: State,
+    /// The keys of the records at hand.
+    found: Vec<Found>,
 }
 
 impl<I: 'static, S, F> Stage<I> for KeyedProcess<F, S>
@@ -113,39 +113,37 @@ where
     S::Key: Sync,
 {
     /// Begins with the state and the timers that there are, and those of the checkpoint.
-    fn start(
-        &mut self,
-        mut backend: StateBackend<S::Key>,
-        mut timers: BothTimers<S::Key>,
-        context: &OperatorContext,
-    ) -> OperatorResult<()> {
+    fn start(&mut self, mut backend: StateBackend<S::Key>, context: &OperatorContext) -> OperatorResult<()> {
         self.runtime = Runtime::new(context);
         let info = TaskInfo::new(context);
         let mut open = OpenContext { backend: &mut backend, info: &info };
         let state = self.function.open(&mut open).map_err(operator_error)?;
         backend.opened()?;
-        timers.adopt(context)?;
-        self.running = Some(RunningKeyed { backend, timers, state });
+        self.running = Some(RunningKeyed { backend, state, found: Vec::new() });
         Ok(())
     }
 
-    fn on_timer<N: Push<F::Out>>(
+    /// Calls the function for the timers of a clock that are due.
+    fn advance<N: Push<F::Out>>(
         &mut self,
-        (time_ms, key_group, key): (Timestamp, u16, S::Key),
         domain: TimeDomain,
+        now: Timestamp,
         next: &mut N,
     ) -> OperatorResult<()> {
-        let Some(RunningKeyed { backend, timers, state }) = &mut self.running else { return Ok(()) };
-        let kept = backend.set_current_key(key_group, &key)?;
-        let timestamp = if domain == TimeDomain::EventTime { time_ms } else { Timestamp::MIN };
-        self.out.at(timestamp);
-        let process = self.runtime.context(timestamp);
-        let mut context = KeyedContext { key: kept, key_group, timers, process };
-        self.function
-            .on_timer(time_ms, domain, state, &mut context, &mut self.out)
-            .map_err(operator_error)?;
-        backend.release();
-        self.out.drain(next)
+        let Some(RunningKeyed { backend, state, .. }) = &mut self.running else { return Ok(()) };
+        while let Some((time_ms, key)) = backend.pop_due(domain, now)? {
+            let found = backend.find(&key)?;
+            let (key, timers) = backend.enter(found)?;
+            let timestamp = if domain == TimeDomain::EventTime { time_ms } else { Timestamp::MIN };
+            self.out.at(timestamp);
+            let mut context = KeyedContext { key, timers, process: self.runtime.context(timestamp) };
+            self.function
+                .on_timer(time_ms, domain, state, &mut context, &mut self.out)
+                .map_err(operator_error)?;
+            backend.release(&[found]);
+            self.out.drain(next)?;
+        }
+        Ok(())
     }
 }
 
@@ -156,34 +154,55 @@ where
     type Out = F::Out;
 
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
-        self.start(StateBackend::new(context), BothTimers::default(), context)
+        self.start(StateBackend::new(context), context)
     }
 
     fn reassign(&mut self, before: Self, context: &OperatorContext) -> OperatorResult<()> {
         let Self { running, function, .. } = before;
-        let Some(RunningKeyed { backend, mut timers, state }) = running else { return self.open(context) };
+        let Some(RunningKeyed { backend, state, .. }) = running else { return self.open(context) };
         drop((function, state));
-        if context.keeps_of(&backend.key_groups()).is_some() {
-            timers.retain(&context.kept);
-        }
-        self.start(backend.reassign(context), timers, context)
+        self.start(backend.reassign(context)?, context)
     }
 
-    #[inline]
     fn element<N: Push<F::Out>>(
         &mut self,
         value: I,
         timestamp: Timestamp,
         next: &mut N,
     ) -> OperatorResult<()> {
-        let Some(RunningKeyed { backend, timers, state }) = &mut self.running else { return Ok(()) };
-        self.out.at(timestamp);
-        let (key, key_group) = self.selector.enter(&value, backend)?;
-        let process = self.runtime.context(timestamp);
-        let mut context = KeyedContext { key, key_group, timers, process };
-        self.function.process_element(value, state, &mut context, &mut self.out).map_err(operator_error)?;
-        backend.release();
-        self.out.drain(next)
+        self.elements(std::iter::once(value), vec![timestamp], next)
+    }
+
+    fn elements<N: Push<F::Out>>(
+        &mut self,
+        values: impl Iterator<Item = I>,
+        timestamps: Vec<Timestamp>,
+        next: &mut N,
+    ) -> OperatorResult<()> {
+        let Some(RunningKeyed { backend, state, found }) = &mut self.running else { return Ok(()) };
+        let mut values = values.collect::<Vec<I>>().into_iter();
+        backend.prepare(values.as_slice(), &self.selector)?;
+        for timestamps in timestamps.chunks(FOUND_AT_ONCE) {
+            backend.find_all(
+                &values.as_slice()[..timestamps.len().min(values.len())],
+                &self.selector,
+                found,
+            )?;
+            for ((found, timestamp), value) in found.iter().zip(timestamps).zip(&mut values) {
+                let (key, timers) = backend.enter(*found)?;
+                self.out.at(*timestamp);
+                let mut context = KeyedContext { key, timers, process: self.runtime.context(*timestamp) };
+                self.function
+                    .process_element(value, state, &mut context, &mut self.out)
+                    .map_err(operator_error)?;
+                if self.out.is_full() {
+                    self.out.drain(next)?;
+                }
+            }
+            backend.release(found);
+            self.out.drain(next)?;
+        }
+        Ok(())
     }
 
     fn watermark<N: Push<F::Out>>(
@@ -192,21 +211,16 @@ where
         next: &mut N,
     ) -> OperatorResult<Timestamp> {
         self.runtime.watermark = watermark;
-        while let Some(due) = self.running.as_mut().and_then(|r| r.timers.event.pop_due(watermark)) {
-            self.on_timer(due, TimeDomain::EventTime, next)?;
-        }
+        self.advance(TimeDomain::EventTime, watermark, next)?;
         Ok(watermark)
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.running.as_ref()?.timers.processing.next()
+        self.running.as_ref()?.backend.next_timer(TimeDomain::ProcessingTime)
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
-        while let Some(due) = self.running.as_mut().and_then(|r| r.timers.processing.pop_due(now_ms)) {
-            self.on_timer(due, TimeDomain::ProcessingTime, next)?;
-        }
-        Ok(())
+        self.advance(TimeDomain::ProcessingTime, now_ms, next)
     }
 
     fn end_step<N: Push<F::Out>>(&mut self, _: &mut N) -> OperatorResult<()> {
@@ -220,11 +234,6 @@ where
     }
 
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        let Some(running) = &self.running else { return Ok(None) };
-        let (states, timers) = (running.backend.snapshot(), running.timers.snapshot());
-        Ok(Some(Box::new(move |writer| {
-            states(writer)?;
-            timers(writer)
-        })))
+        self.running.as_mut().map(|running| running.backend.snapshot()).transpose()
     }
 }

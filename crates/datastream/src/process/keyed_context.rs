@@ -5,14 +5,13 @@
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::ProcessContext;
-use super::timers::BothTimers;
 use crate::key::Key;
+use crate::state::{TimeDomain, Timers};
 
 /// What a keyed function may ask and do while it handles a record or a timer.
 pub struct KeyedContext<'a, K> {
     pub(crate) key: &'a K,
-    pub(crate) key_group: u16,
-    pub(crate) timers: &'a mut BothTimers<K>,
+    pub(crate) timers: &'a mut Timers<K>,
     pub(crate) process: ProcessContext<'a>,
 }
 
@@ -24,22 +23,22 @@ impl<'a, K: Key> KeyedContext<'a, K> {
 
     /// Calls `on_timer` for this key when the watermark has passed `time_ms`. A timer that is set twice fires once.
     pub fn register_event_time_timer(&mut self, time_ms: Timestamp) {
-        self.timers.event.register(time_ms, self.key_group, self.key.clone());
+        self.timers.register(TimeDomain::EventTime, time_ms, self.key.clone());
     }
 
     /// Calls `on_timer` for this key when the clock has reached `time_ms`.
     pub fn register_processing_time_timer(&mut self, time_ms: Timestamp) {
-        self.timers.processing.register(time_ms, self.key_group, self.key.clone());
+        self.timers.register(TimeDomain::ProcessingTime, time_ms, self.key.clone());
     }
 
     /// Forgets a timer of this key.
     pub fn delete_event_time_timer(&mut self, time_ms: Timestamp) {
-        self.timers.event.delete(time_ms, self.key_group, self.key);
+        self.timers.delete(TimeDomain::EventTime, time_ms, self.key.clone());
     }
 
     /// Forgets a timer of this key.
     pub fn delete_processing_time_timer(&mut self, time_ms: Timestamp) {
-        self.timers.processing.delete(time_ms, self.key_group, self.key);
+        self.timers.delete(TimeDomain::ProcessingTime, time_ms, self.key.clone());
     }
 }
 

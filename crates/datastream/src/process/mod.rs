@@ -5,7 +5,6 @@ mod function;
 mod keyed;
 mod keyed_context;
 mod open;
-mod timers;
 
 pub use self::config::Config;
 pub(crate) use self::config::LiveConfig;
@@ -15,4 +14,4 @@ pub use self::function::{Process, ProcessFunction, ProcessLogic};
 pub use self::keyed::{KeyedProcess, KeyedProcessFunction, KeyedProcessLogic};
 pub use self::keyed_context::KeyedContext;
 pub use self::open::OpenContext;
-pub use self::timers::TimeDomain;
+pub use crate::state::TimeDomain;

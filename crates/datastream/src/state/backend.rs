@@ -1,90 +1,35 @@
-//! The keys of one subtask, their slots, and the states kept by slot.
+//! The states and timers of a keyed function in one subtask, wherever they are: in memory, on disk, or in the checkpoint that it begins with.
 
-use std::borrow::Borrow;
-use std::cell::{Cell, RefCell};
-use std::hash::{BuildHasher, Hash};
-use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use foldhash::fast::RandomState;
-use hashbrown::HashTable;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::cold::{Cold, Hot, KEYS_AT_ONCE, decode, entry_of};
+use super::held::{FIRST_STATE, Held, Named};
+use super::layout::Layout;
+use super::schema::Schema;
+use super::slots::{Found, Keys};
+use super::table::{Restore, Table};
+use super::timers::{TIMER, TimeDomain, Timers};
+use super::ttl::{Lifetimes, StateDescriptor};
 use crate::Data;
-use crate::key::Key;
-use crate::state::layout::Layout;
-use crate::state::schema::Schema;
-use crate::state::table::{AnyTable, Restore, Table, WriteTable};
-use crate::state::ttl::{Lifetimes, StateDescriptor};
+use crate::key::{CurrentKey, Key};
 
-/// The keys of each key group, with their slots.
-pub(crate) type Keys<K> = Vec<(u16, Vec<(K, u32)>)>;
+/// So many keys are found at a time: what is read of them is still in the processor's cache when their records are processed.
+pub(crate) const FOUND_AT_ONCE: usize = 256;
 
-/// Which slots are in use, and the current one.
-#[derive(Default)]
-pub(crate) struct Slots {
-    current: Cell<usize>,
-    /// How many states have a value at each slot.
-    values: RefCell<Vec<u32>>,
-    free: RefCell<Vec<u32>>,
-    /// Processing time, where a state has a time to live.
-    now: Cell<Timestamp>,
-}
-
-impl Slots {
-    #[inline]
-    pub(crate) fn now(&self) -> Timestamp {
-        self.now.get()
-    }
-
-    #[inline]
-    pub(crate) fn current(&self) -> usize {
-        self.current.get()
-    }
-
-    pub(crate) fn value_added(&self, slot: usize) {
-        self.values.borrow_mut()[slot] += 1;
-    }
-
-    pub(crate) fn value_removed(&self, slot: usize) {
-        self.values.borrow_mut()[slot] -= 1;
-    }
-
-    fn allocate(&self) -> u32 {
-        if let Some(slot) = self.free.borrow_mut().pop() {
-            return slot;
-        }
-        let mut values = self.values.borrow_mut();
-        values.push(0);
-        values.len() as u32 - 1
-    }
-
-    fn is_empty(&self, slot: usize) -> bool {
-        self.values.borrow()[slot] == 0
-    }
-}
-
-/// Name, types and values of a state.
-type NamedTable<K> = (String, Layout, Rc<dyn AnyTable<K>>);
+/// The values of fewer keys than this are in the processor's cache anyway.
+const CACHED_KEYS: usize = 1 << 14;
 
 /// The keyed state of one operator in one subtask.
 pub struct StateBackend<K> {
-    first_group: u16,
-    groups: Vec<HashTable<(K, u32)>>,
-    hasher: RandomState,
-    max_parallelism: u16,
-    slots: Rc<Slots>,
-    states: Vec<NamedTable<K>>,
-    /// The states of the subtask that this one was before, which are to be declared again.
-    before: Vec<NamedTable<K>>,
+    held: Held<K>,
+    cold: Cold,
     restored: RestoredState,
-    /// Where the current key is: its group, and its hash there.
-    current: (usize, u64),
     clock: Arc<dyn Clock>,
     /// Where a state has a time to live.
     cleanup: Option<Cleanup>,
@@ -93,72 +38,33 @@ pub struct StateBackend<K> {
 /// Where the cleanup is: it looks at the keys in turn.
 #[derive(Default)]
 struct Cleanup {
-    /// How many at once.
+    /// How many for each record.
     keys: usize,
-    group: usize,
     bucket: usize,
 }
 
 impl<K: Key + Sync> StateBackend<K> {
     /// A backend for the key groups of `context`, that restores from it.
-    pub fn new(context: &OperatorContext) -> Self {
+    pub(crate) fn new(context: &OperatorContext) -> Self {
+        let (keys, timers) = (Keys::new(context), Timers::new(context.max_parallelism));
         Self {
-            first_group: context.key_groups.start,
-            groups: context.key_groups.clone().map(|_| HashTable::new()).collect(),
-            hasher: RandomState::default(),
-            max_parallelism: context.max_parallelism,
-            slots: Rc::default(),
-            states: Vec::new(),
-            before: Vec::new(),
+            held: Held { keys, states: Vec::new(), timers },
+            cold: Cold::new(context),
             restored: context.restored.clone(),
-            current: (0, 0),
             clock: context.clock.clone(),
             cleanup: None,
         }
     }
 
     /// The backend of another subtask, which keeps what `context` says; the states are to be declared again.
-    pub fn reassign(self, context: &OperatorContext) -> Self {
-        let drops = context.keeps_of(&self.key_groups()).is_some();
-        let mut new = Self::new(context);
-        let first = new.first_group;
-        for (group, keys) in (self.first_group..).zip(self.groups) {
-            if context.kept.contains(&group)
-                && let Some(place) =
-                    group.checked_sub(first).and_then(|at| new.groups.get_mut(usize::from(at)))
-            {
-                *place = keys;
-            }
+    pub(crate) fn reassign(mut self, context: &OperatorContext) -> OperatorResult<Self> {
+        if let Some(kept) = context.keeps_of(&self.held.keys.key_groups) {
+            self.held.retain(&|hash| kept.keeps(hash));
+            self.cold.disk.retain(kept.groups())?;
         }
-        (new.hasher, new.slots, new.before) = (self.hasher, self.slots, self.states);
-        new.slots.current.set(0);
-        if drops {
-            new.renumber();
-        }
-        new
-    }
-
-    /// Keeps the slots of the keys that are there.
-    fn renumber(&mut self) {
-        let mut stays = vec![false; self.slots.values.borrow().len()];
-        self.groups.iter().flatten().for_each(|(_, slot)| stays[*slot as usize] = true);
-        let slots = Renumbering::new(stays);
-        for (_, slot) in self.groups.iter_mut().flatten() {
-            *slot = slots.get(*slot).unwrap_or(*slot);
-        }
-        slots.apply(&mut self.slots.values.borrow_mut());
-        self.slots.free.take();
-        self.before.iter().for_each(|(_, _, table)| table.renumber(&slots));
-    }
-
-    /// The key groups of the subtask.
-    pub fn key_groups(&self) -> Range<u16> {
-        self.first_group..self.first_group + self.groups.len() as u16
-    }
-
-    /// Number of keys that have state.
-    pub fn num_keys(&self) -> usize {
-        self.groups.iter().map(HashTable::len).sum()
+        self.held.keys.key_groups = context.key_groups.clone();
+        self.held.states.iter_mut().for_each(|state| state.is_declared = false);
+        Ok(Self { restored: context.restored.clone(), clock: context.clock.clone(), cleanup: None, ..self })
     }
 
     /// Adds a state, with what the checkpoint has of it.
@@ -168,7 +74,8 @@ impl<K: Key + Sync> StateBackend<K> {
         descriptor: impl Into<StateDescriptor>,
     ) -> OperatorResult<Rc<Table<V, L>>> {
         let StateDescriptor { name, ttl, migrations } = descriptor.into();
-        if name.starts_with('$') || self.states.iter().any(|(other, ..)| *other == name) {
+        let known = self.held.states.iter().position(|state| state.name == name);
+        if name.starts_with('$') || known.is_some_and(|at| self.held.states[at].is_declared) {
             return Err(OperatorError::fatal(format!(
                 "state `{name}`: each state of an operator needs a name of its own that does not begin with $"
             )));
@@ -181,27 +88,28 @@ impl<K: Key + Sync> StateBackend<K> {
             }
             let cleanup = self.cleanup.get_or_insert_default();
             cleanup.keys = cleanup.keys.max(ttl.cleanup);
-            self.slots.now.set(self.clock.now_ms());
+            self.take_time();
         }
         let lives = if ttl.is_some() { " with time to live" } else { "" };
         let by_key = Layout::default().words(&format!("{kind}{lives} by ")).of::<K>().words(": ");
         let layout = by_key.clone().of::<V>();
-        let table = Rc::new(Table::<V, L>::new(self.slots.clone(), ttl));
-        if let Some(at) = self.before.iter().position(|(other, ..)| *other == name) {
-            let (_, written, before) = self.before.swap_remove(at);
-            let (written, now) = (written.text(), layout.text());
-            let before = before.as_any().downcast_ref::<Table<V, L>>().filter(|_| written == now);
-            let before = before.ok_or_else(|| {
-                OperatorError::fatal(format!(
-                    "state `{name}` was declared as `{written}`, and now as `{now}`"
-                ))
-            })?;
-            table.take_from(before);
+        let table = Rc::new(Table::<V, L>::new(self.held.keys.slots.clone(), ttl));
+        let state =
+            Named { name: name.clone(), layout: layout.clone(), table: table.clone(), is_declared: true };
+        match known.map(|at| &mut self.held.states[at]) {
+            None => self.held.states.push(state),
+            Some(before) => {
+                let (written, now) = (before.layout.text(), layout.text());
+                let same = before.table.as_any().downcast_ref::<Table<V, L>>().filter(|_| written == now);
+                table.take_from(same.ok_or_else(|| {
+                    OperatorError::fatal(format!(
+                        "state `{name}` was declared as `{written}`, and now as `{now}`"
+                    ))
+                })?);
+                *before = state;
+            }
         }
         let restored = std::mem::take(&mut self.restored);
-        let fail = |reason: OperatorError| {
-            OperatorError::fatal(format!("state `{name}` in the checkpoint: {reason}"))
-        };
         let migrated = migrations.iter().find(|migration| {
             let written =
                 restored.written_as(&name, StateKind::Keyed).and_then(|w| w.strip_prefix(by_key.text()));
@@ -218,150 +126,217 @@ impl<K: Key + Sync> StateBackend<K> {
         };
         let how = Restore { name: &name, reading: &reading, migration: migrated };
         for frame in restored.keyed(&name, reading.written())? {
-            let (key_group, bytes) = &frame?;
-            let any: &dyn AnyTable<K> = table.as_ref();
-            let index = self.index(*key_group).map_err(fail)?;
-            let (group, slots, hasher) = (&mut self.groups[index], &self.slots, &self.hasher);
-            any.restore(bytes, &how, &mut |key| {
-                entry(group, hasher, slots, &key, hasher.hash_one(&key)).1 as usize
+            self.take_in(table.entries(&frame?.1, &how)?, |held, key, entry| {
+                held.keys.put(&key, |slot| {
+                    table.restore(slot, entry);
+                    Ok(())
+                })
             })?;
         }
         self.restored = restored;
-        self.states.push((name, layout, table.clone()));
         Ok(table)
     }
 
-    /// All states are registered: what was restored can be dropped.
+    /// Has `add` put what a checkpoint has of some keys to what there is of them, within the memory that there is.
+    fn take_in<X>(
+        &mut self,
+        entries: Vec<(K, X)>,
+        mut add: impl FnMut(&mut Held<K>, K, X) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let mut entries = entries.into_iter();
+        while entries.len() > 0 {
+            let count = entries.len().min(self.cold.keys_at_once());
+            self.fetch(entries.as_slice()[..count].iter().map(|(key, _)| key))?;
+            entries.by_ref().take(count).try_for_each(|(key, entry)| add(&mut self.held, key, entry))?;
+        }
+        Ok(())
+    }
+
+    /// All states are registered: adds the timers of the checkpoint, and drops what was restored.
     ///
     /// # Errors
     /// When a state of the subtask that this one was before is not registered any more; a restart does without it.
-    pub fn opened(&mut self) -> OperatorResult<()> {
-        self.restored = RestoredState::default();
-        match self.before.first() {
-            None => Ok(()),
-            Some((name, ..)) => Err(OperatorError::recoverable(format!(
+    pub(crate) fn opened(&mut self) -> OperatorResult<()> {
+        if let Some(Named { name, .. }) = self.held.states.iter().find(|state| !state.is_declared) {
+            return Err(OperatorError::recoverable(format!(
                 "state `{name}` was declared when the subtask was another, and is not any more"
-            ))),
+            )));
         }
+        let restored = std::mem::take(&mut self.restored);
+        for domain in TimeDomain::BOTH {
+            let name = domain.state();
+            let mut timers = restored.keyed(name, TIMER)?.map(|frame| {
+                let (time, key) = postcard::from_bytes::<(Timestamp, K)>(&frame?.1).map_err(|e| {
+                    OperatorError::fatal(format!("a timer of `{name}` in the checkpoint is damaged: {e}"))
+                })?;
+                Ok((key, time))
+            });
+            loop {
+                let some = timers.by_ref().take(KEYS_AT_ONCE).collect::<OperatorResult<Vec<_>>>()?;
+                if some.is_empty() {
+                    break;
+                }
+                self.take_in(some, |held, key, time| {
+                    held.timers.register(domain, time, key);
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(())
     }
 
-    fn index(&self, key_group: u16) -> OperatorResult<usize> {
-        let index = key_group.checked_sub(self.first_group).map(usize::from);
-        index.filter(|i| *i < self.groups.len()).ok_or_else(|| {
-            OperatorError::fatal(format!(
-                "key group {key_group} is not owned by this subtask; the exchange is wrong"
-            ))
+    /// Has the keys of a batch in memory, and room for what is kept of them.
+    pub(crate) fn prepare<T>(
+        &mut self,
+        records: &[T],
+        selector: &impl CurrentKey<T, Key = K>,
+    ) -> OperatorResult<()> {
+        if self.cleanup.is_some() {
+            self.cold.disk.expire(self.clock.now_ms());
+        }
+        self.cold.prepare(&mut self.held, records.len(), |held, wanted| {
+            for record in records {
+                let (hash, is_in_memory) = selector.locate(record, &held.keys);
+                wanted.push(hash, is_in_memory);
+            }
         })
     }
 
-    /// The key group of a key with this hash.
-    #[inline]
-    pub fn key_group(&self, hash: u64) -> u16 {
-        streamkeeper_dataflow::key_group::key_group(hash, self.max_parallelism)
-    }
-
-    /// Makes `key` the current key: states give its values from now on. Returns the key as it is kept.
-    ///
-    /// # Errors
-    /// When this subtask does not own the key group.
-    #[inline]
-    pub fn set_current_key<Q>(&mut self, key_group: u16, key: &Q) -> OperatorResult<&K>
-    where
-        K: Borrow<Q>,
-        Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
-    {
-        let index = self.index(key_group)?;
-        if self.cleanup.is_some() {
-            self.clean_up();
-        }
-        let hash = self.hasher.hash_one(key);
-        self.current = (index, hash);
-        let (key, slot) = entry(&mut self.groups[index], &self.hasher, &self.slots, key, hash);
-        self.slots.current.set(*slot as usize);
-        Ok(key)
-    }
-
-    /// Takes the time, and looks at the next few keys for what has expired.
-    fn clean_up(&mut self) {
-        let Some(cleanup) = &mut self.cleanup else { return };
-        self.slots.now.set(self.clock.now_ms());
-        // A group's buckets are no more than twice as many as its keys once were, and most groups have none.
-        let mut looked = 0;
-        for _ in 0..cleanup.keys * 16 {
-            let Some(group) = self.groups.get_mut(cleanup.group) else {
-                cleanup.group = 0;
-                break;
-            };
-            if group.is_empty() || cleanup.bucket >= group.num_buckets() {
-                (cleanup.group, cleanup.bucket) = (cleanup.group + 1, 0);
-                continue;
-            }
-            let bucket = cleanup.bucket;
-            cleanup.bucket += 1;
-            let Ok(entry) = group.get_bucket_entry(bucket) else { continue };
-            let slot = entry.get().1 as usize;
-            self.states.iter().for_each(|(_, _, table)| table.clean(slot));
-            if self.slots.is_empty(slot) {
-                entry.remove();
-                self.slots.free.borrow_mut().push(slot as u32);
-            }
-            looked += 1;
-            if looked == cleanup.keys {
-                break;
-            }
-        }
-    }
-
-    /// The function has run for the current key: forgets it if no state has a value for it.
-    #[inline]
-    pub fn release(&mut self) {
-        let slot = self.slots.current();
-        if self.slots.is_empty(slot) {
-            let (index, hash) = self.current;
-            if let Ok(entry) = self.groups[index].find_entry(hash, |(_, kept)| *kept as usize == slot) {
-                entry.remove();
-                self.slots.free.borrow_mut().push(slot as u32);
-            }
-        }
-    }
-
-    /// All keys, with their key groups: to visit each.
-    pub fn keys(&self) -> Vec<(u16, K)> {
-        let groups = (self.first_group..).zip(&self.groups);
-        groups.flat_map(|(group, keys)| keys.iter().map(move |(key, _)| (group, key.clone()))).collect()
-    }
-
-    /// Captures all states.
-    pub fn snapshot(&self) -> SnapshotFn {
-        if self.cleanup.is_some() {
-            self.slots.now.set(self.clock.now_ms());
-        }
-        let groups = (self.first_group..).zip(&self.groups).filter(|(_, keys)| !keys.is_empty());
-        let keys: Keys<K> = groups.map(|(group, keys)| (group, keys.iter().cloned().collect())).collect();
-        let states: Vec<WriteTable<K>> =
-            self.states.iter().map(|(name, layout, table)| table.capture(name, layout.text())).collect();
-        let layouts: Vec<Layout> = self.states.iter().map(|(_, layout, _)| layout.clone()).collect();
-        Box::new(move |writer| {
-            layouts.iter().try_for_each(|layout| layout.write_types(writer))?;
-            states.into_iter().try_for_each(|write| write(&keys, writer))
+    /// The same for keys by themselves.
+    pub(crate) fn fetch<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a K>) -> OperatorResult<()> {
+        self.cold.prepare(&mut self.held, keys.len(), |held, wanted| {
+            keys.for_each(|key| wanted.push(key.key_hash(), held.keys.contains(key)));
         })
     }
-}
 
-/// The entry of `key`, made with a slot if it is not there.
-#[inline]
-fn entry<'a, K, Q>(
-    group: &'a mut HashTable<(K, u32)>,
-    hasher: &RandomState,
-    slots: &Slots,
-    key: &Q,
-    hash: u64,
-) -> &'a (K, u32)
-where
-    K: Hash + Borrow<Q>,
-    Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
-{
-    let found =
-        group.entry(hash, |(kept, _)| kept.borrow() == key, |(kept, _)| hasher.hash_one(kept.borrow()));
-    found.or_insert_with(|| (key.to_owned(), slots.allocate())).into_mut()
+    /// Finds the keys of some records of a batch that was [prepared](Self::prepare), until they are [released](Self::release).
+    #[inline]
+    pub(crate) fn find_all<T>(
+        &mut self,
+        records: &[T],
+        selector: &impl CurrentKey<T, Key = K>,
+        found: &mut Vec<Found>,
+    ) -> OperatorResult<()> {
+        self.clean_up(records.len());
+        let Held { keys, states, .. } = &mut self.held;
+        found.clear();
+        keys.begin(records.len());
+        for record in records {
+            found.push(selector.find(record, keys)?);
+        }
+        if keys.len() > CACHED_KEYS {
+            states.iter().for_each(|state| state.table.warm(found));
+        }
+        Ok(())
+    }
+
+    /// The same for one key, which is not on disk.
+    pub(crate) fn find(&mut self, key: &K) -> OperatorResult<Found> {
+        self.clean_up(1);
+        self.held.keys.begin(1);
+        self.held.keys.find(key)
+    }
+
+    /// Makes a key the current one: states give its values from now on. Returns it as it is kept, and the timers.
+    #[inline]
+    pub(crate) fn enter(&mut self, found: Found) -> OperatorResult<(&K, &mut Timers<K>)> {
+        self.take_time();
+        Ok((self.held.keys.enter(found)?, &mut self.held.timers))
+    }
+
+    /// The function has run for the keys that were found: forgets those for which no state has a value.
+    #[inline]
+    pub(crate) fn release(&mut self, found: &[Found]) {
+        self.held.keys.end(found);
+    }
+
+    #[inline]
+    fn take_time(&self) {
+        if self.cleanup.is_some() {
+            self.held.keys.slots.now.set(self.clock.now_ms());
+        }
+    }
+
+    /// Looks at the next few keys for what has expired, for each of so many records.
+    fn clean_up(&mut self, records: usize) {
+        self.take_time();
+        let (Some(cleanup), Held { keys, states, .. }) = (&mut self.cleanup, &mut self.held) else { return };
+        let mut left = cleanup.keys.saturating_mul(records);
+        // The buckets are about twice as many as the keys once were.
+        for _ in 0..left.saturating_mul(16).min(keys.buckets()) {
+            cleanup.bucket = if cleanup.bucket + 1 < keys.buckets() { cleanup.bucket + 1 } else { 0 };
+            let Some((_, slot)) = keys.in_bucket(cleanup.bucket) else { continue };
+            states.iter().for_each(|state| state.table.clean(*slot as usize));
+            keys.release(cleanup.bucket);
+            left -= 1;
+            if left == 0 {
+                break;
+            }
+        }
+    }
+
+    /// No timer of a clock is due before this.
+    pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
+        self.held.timers.next(domain).into_iter().chain(self.cold.disk.next_due(domain)).min()
+    }
+
+    /// Takes the earliest timer of a clock that is due at `now`. Its key is in memory then.
+    pub(crate) fn pop_due(
+        &mut self,
+        domain: TimeDomain,
+        now: Timestamp,
+    ) -> OperatorResult<Option<(Timestamp, K)>> {
+        self.cold.wake(&mut self.held, domain, now, |held| held.timers.next(domain))?;
+        Ok(self.held.timers.pop_due(domain, now))
+    }
+
+    /// Makes each key that has state the current one, once, and tells `visit` of it.
+    pub(crate) fn visit_all(
+        &mut self,
+        mut visit: impl FnMut(&K) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let mut visit = |this: &mut Self, keys: &[K]| {
+            this.fetch(keys.iter())?;
+            keys.iter().try_for_each(|key| {
+                let found = this.find(key)?;
+                visit(this.enter(found)?.0)?;
+                this.release(&[found]);
+                Ok::<_, OperatorError>(())
+            })
+        };
+        let (on_disk, at_once) = (self.cold.disk.rows(), self.cold.keys_at_once());
+        let in_memory: Vec<K> = self.held.keys.iter().map(|(key, _)| key.clone()).collect();
+        in_memory.chunks(at_once).try_for_each(|keys| visit(self, keys))?;
+        drop(in_memory);
+        // Those from `of_place` on are of the place of the last row.
+        let (mut keys, mut of_place, mut last) = (Vec::new(), 0, None);
+        on_disk.read(|place, row| {
+            if last.replace(place) != Some(place) {
+                if keys.len() >= at_once {
+                    visit(self, &std::mem::take(&mut keys))?;
+                }
+                of_place = keys.len();
+            }
+            if let (FIRST_STATE.., entry) = entry_of(row)? {
+                let (key, _) = decode::<K>(entry)?;
+                if !keys[of_place..].contains(&key) {
+                    keys.push(key);
+                }
+            }
+            Ok(())
+        })?;
+        visit(self, &keys)
+    }
+
+    /// Captures all states and timers.
+    pub(crate) fn snapshot(&mut self) -> OperatorResult<SnapshotFn> {
+        self.take_time();
+        // Others may need the room though no records come here.
+        self.cold.make_room(&mut self.held, 0)?;
+        let (in_memory, on_disk) = (self.held.snapshot(), self.cold.disk.capture(self.held.saved()));
+        Ok(Box::new(move |writer| {
+            in_memory(writer)?;
+            on_disk(writer)
+        }))
+    }
 }

@@ -6,16 +6,19 @@ use std::any::Any;
 use std::cell::{Ref, RefCell, RefMut};
 use std::rc::Rc;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::state::StateWriter;
+use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
-use crate::state::backend::{Keys, Slots};
+use crate::key::Key;
+use crate::state::cold::{Leaving, Unexpired, decode, heap_bytes};
+use crate::state::frames::Frames;
 use crate::state::layout::Reading;
 use crate::state::migration::Migration;
+use crate::state::slots::{Found, Slots};
 use crate::state::ttl::{Expiry, Lifetimes, StateTtlConfig, StateVisibility, UpdateType, Whole};
 
 /// A column of values, shared by its handle and the backend.
@@ -182,8 +185,9 @@ impl<V, L: Lifetimes<V>> Table<V, L> {
     }
 }
 
-/// Writes a captured state.
-pub(crate) type WriteTable<K> = Box<dyn FnOnce(&Keys<K>, &mut StateWriter) -> OperatorResult<()> + Send>;
+/// Writes a captured state: it is given the keys of each key group, with their slots.
+pub(crate) type WriteTable<K> =
+    Box<dyn FnOnce(&[Vec<(K, u32)>], &mut Frames, &mut StateWriter) -> OperatorResult<()> + Send>;
 
 /// How the values of a state come out of a checkpoint.
 pub(crate) struct Restore<'a> {
@@ -193,7 +197,44 @@ pub(crate) struct Restore<'a> {
     pub(crate) migration: Option<&'a Migration>,
 }
 
-/// A state as the backend sees it.
+/// A value out of a checkpoint; with its stamps, unless it has none or its time begins anew.
+pub(crate) type Restored<V, L> = (V, Option<<L as Lifetimes<V>>::Stamps>);
+
+impl<V: Data, L: Lifetimes<V>> Table<V, L> {
+    /// The keys of one frame of a checkpoint, with their values.
+    pub(crate) fn entries<K: Key>(
+        &self,
+        frame: &[u8],
+        how: &Restore<'_>,
+    ) -> OperatorResult<Vec<(K, Restored<V, L>)>> {
+        if let Some(migration) = how.migration {
+            let mut entries = Vec::new();
+            migration.entries::<K, L::Stamps>(how.name, frame, self.ttl.is_some(), |key, value| {
+                let value = L::migrated(value).ok_or_else(|| migration.mistaken::<V>(how.name))?;
+                entries.push((key, (value, None)));
+                Ok(())
+            })?;
+            return Ok(entries);
+        }
+        if self.ttl.is_none() {
+            let entries = how.reading.read::<Vec<(K, V)>>(how.name, frame)?;
+            return Ok(entries.into_iter().map(|(key, value)| (key, (value, None))).collect());
+        }
+        let entries = how.reading.read::<Vec<(K, (V, L::Stamps))>>(how.name, frame)?;
+        Ok(entries.into_iter().map(|(key, (value, stamps))| (key, (value, Some(stamps)))).collect())
+    }
+
+    /// Puts back a value.
+    pub(crate) fn restore(&self, slot: usize, (value, stamps): Restored<V, L>) {
+        match stamps {
+            Some(stamps) => self.put_stamps(slot, stamps),
+            None => self.stamp(slot, &value),
+        }
+        self.put(slot, value);
+    }
+}
+
+/// A state as the backend sees it. An entry of it is a key, its value, and the stamps of that if there are any.
 pub(crate) trait AnyTable<K> {
     /// The same, to be told by its type.
     fn as_any(&self) -> &dyn Any;
@@ -201,27 +242,35 @@ pub(crate) trait AnyTable<K> {
     /// Keeps the values at slots that stay.
     fn renumber(&self, slots: &Renumbering);
 
-    /// Captures the values.
-    fn capture(&self, name: &str, fingerprint: &str) -> WriteTable<K>;
+    /// Has the processor fetch the values of these keys, all at once.
+    fn warm(&self, keys: &[Found]);
 
-    /// Puts back the values of one frame; `slot_of` gives the slot of a key.
-    fn restore(
-        &self,
-        bytes: &[u8],
-        how: &Restore<'_>,
-        slot_of: &mut dyn FnMut(K) -> usize,
-    ) -> OperatorResult<()>;
+    /// Captures the values.
+    fn capture(&self) -> WriteTable<K>;
 
     /// Removes what has expired of the value at `slot`.
     fn clean(&self, slot: usize);
+
+    /// What it takes in memory with so many slots, without the heap of its values.
+    fn bytes(&self, slots: usize) -> usize;
+
+    /// Whether values may have anything on the heap.
+    fn has_heap(&self) -> bool;
+
+    /// About what the value at `slot` has on the heap.
+    fn heap_bytes(&self, slot: usize) -> usize;
+
+    /// Gives the entry of a key that leaves memory, under its place and the state's number.
+    fn write(&self, key: &K, slot: usize, under: (u64, usize), leaving: &mut Leaving) -> OperatorResult<()>;
+
+    /// Takes back what follows the key in an entry.
+    fn read(&self, slot: usize, value: &[u8]) -> OperatorResult<()>;
+
+    /// What removes from an entry what has expired by now, where there is a time to live.
+    fn unexpired(&self) -> Option<Unexpired>;
 }
 
-impl<K, V, L> AnyTable<K> for Table<V, L>
-where
-    K: Clone + Send + Sync + Serialize + DeserializeOwned + 'static,
-    V: Data,
-    L: Lifetimes<V>,
-{
+impl<K: Key, V: Data, L: Lifetimes<V>> AnyTable<K> for Table<V, L> {
     fn as_any(&self) -> &dyn Any {
         self
     }
@@ -231,61 +280,32 @@ where
         slots.apply(&mut self.stamps.borrow_mut());
     }
 
-    fn capture(&self, name: &str, fingerprint: &str) -> WriteTable<K> {
-        let mut values = self.values.borrow().clone();
-        let (name, fingerprint) = (name.to_owned(), fingerprint.to_owned());
-        let aged = self.ttl.map(|ttl| (Expiry::new(&ttl, self.slots.now()), self.stamps.borrow().clone()));
-        Box::new(move |keys, writer| {
-            let fail = |e| OperatorError::fatal(format!("cannot encode state `{name}`: {e}"));
-            let Some((expiry, mut stamps)) = aged else {
-                return write(keys, &values, |key_group, entries: Vec<(&K, &V)>| {
-                    let bytes = postcard::to_allocvec(&entries).map_err(fail)?;
-                    writer.keyed_rows(&name, &fingerprint, key_group, entries.len(), bytes);
-                    Ok(())
-                });
-            };
-            for (value, stamps) in values.iter_mut().zip(&mut stamps) {
-                if value.as_mut().is_some_and(|value| L::expire(value, stamps, expiry)) {
-                    *value = None;
-                }
-            }
-            let values: Vec<_> = values.into_iter().zip(stamps).map(|(v, s)| v.map(|v| (v, s))).collect();
-            write(keys, &values, |key_group, entries: Vec<(&K, &(V, L::Stamps))>| {
-                let bytes = postcard::to_allocvec(&entries).map_err(fail)?;
-                writer.keyed_rows(&name, &fingerprint, key_group, entries.len(), bytes);
-                Ok(())
-            })
-        })
+    fn warm(&self, keys: &[Found]) {
+        let values = self.values.borrow();
+        let has_value = |key: &Found| usize::from(values.get(key.slot as usize).is_some_and(Option::is_some));
+        std::hint::black_box(keys.iter().map(has_value).sum::<usize>());
     }
 
-    fn restore(
-        &self,
-        bytes: &[u8],
-        how: &Restore<'_>,
-        slot_of: &mut dyn FnMut(K) -> usize,
-    ) -> OperatorResult<()> {
-        if let Some(migration) = how.migration {
-            let has_stamps = self.ttl.is_some();
-            return migration.entries::<K, L::Stamps>(how.name, bytes, has_stamps, |key, value| {
-                let value = L::migrated(value).ok_or_else(|| migration.mistaken::<V>(how.name))?;
-                let slot = slot_of(key);
-                self.stamp(slot, &value);
-                self.put(slot, value);
-                Ok(())
-            });
-        }
-        if self.ttl.is_none() {
-            for (key, value) in how.reading.read::<Vec<(K, V)>>(how.name, bytes)? {
-                self.put(slot_of(key), value);
+    fn capture(&self) -> WriteTable<K> {
+        let mut values = self.values.borrow().clone();
+        let mut aged =
+            self.ttl.map(|ttl| (Expiry::new(&ttl, self.slots.now()), self.stamps.borrow().clone()));
+        Box::new(move |keys, frames, writer| {
+            for (key_group, keys) in (0..).zip(keys) {
+                for (key, slot) in keys {
+                    let Some(Some(value)) = values.get_mut(*slot as usize) else { continue };
+                    let Some((expiry, stamps)) = &mut aged else {
+                        frames.push(writer, key_group, &(key, value))?;
+                        continue;
+                    };
+                    let stamps = &mut stamps[*slot as usize];
+                    if !L::expire(value, stamps, *expiry) {
+                        frames.push(writer, key_group, &(key, value, stamps))?;
+                    }
+                }
             }
-            return Ok(());
-        }
-        for (key, (value, stamps)) in how.reading.read::<Vec<(K, (V, L::Stamps))>>(how.name, bytes)? {
-            let slot = slot_of(key);
-            self.put(slot, value);
-            self.put_stamps(slot, stamps);
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     fn clean(&self, slot: usize) {
@@ -293,22 +313,48 @@ where
             self.expire(slot, ttl);
         }
     }
-}
 
-/// Calls `frame` with the entries of each key group that has any.
-fn write<'a, K, X>(
-    keys: &'a Keys<K>,
-    values: &'a [Option<X>],
-    mut frame: impl FnMut(u16, Vec<(&'a K, &'a X)>) -> OperatorResult<()>,
-) -> OperatorResult<()> {
-    for (key_group, keys) in keys {
-        let entries: Vec<_> = keys
-            .iter()
-            .filter_map(|(key, slot)| Some((key, values.get(*slot as usize)?.as_ref()?)))
-            .collect();
-        if !entries.is_empty() {
-            frame(*key_group, entries)?;
-        }
+    fn bytes(&self, slots: usize) -> usize {
+        vector_bytes(&self.values.borrow(), slots) + vector_bytes(&self.stamps.borrow(), slots)
     }
-    Ok(())
+
+    fn has_heap(&self) -> bool {
+        std::mem::needs_drop::<V>()
+    }
+
+    fn heap_bytes(&self, slot: usize) -> usize {
+        self.values.borrow().get(slot).map_or(0, heap_bytes)
+            + self.stamps.borrow().get(slot).map_or(0, heap_bytes)
+    }
+
+    fn write(
+        &self,
+        key: &K,
+        slot: usize,
+        (place, state): (u64, usize),
+        leaving: &mut Leaving,
+    ) -> OperatorResult<()> {
+        let values = self.values.borrow();
+        let Some(Some(value)) = values.get(slot) else { return Ok(()) };
+        let Some(ttl) = &self.ttl else { return leaving.push(place, (state, Timestamp::MAX), &(key, value)) };
+        let stamps = &self.stamps.borrow()[slot];
+        let end = L::last(stamps).saturating_add(Expiry::new(ttl, self.slots.now()).ttl_ms);
+        leaving.push(place, (state, end), &(key, value, stamps))
+    }
+
+    fn read(&self, slot: usize, value: &[u8]) -> OperatorResult<()> {
+        let (value, rest) = decode(value)?;
+        let stamps = self.ttl.map(|_| decode(rest)).transpose()?;
+        self.restore(slot, (value, stamps.map(|(stamps, _)| stamps)));
+        Ok(())
+    }
+
+    fn unexpired(&self) -> Option<Unexpired> {
+        let expiry = Expiry::new(self.ttl.as_ref()?, self.slots.now());
+        Some(Box::new(move |entry| {
+            let (mut entry, _) = decode::<(K, V, L::Stamps)>(entry)?;
+            let is_left = !L::expire(&mut entry.1, &mut entry.2, expiry);
+            is_left.then(|| postcard::to_allocvec(&entry)).transpose().map_err(OperatorError::fatal)
+        }))
+    }
 }

@@ -186,6 +186,9 @@ pub(crate) trait Lifetimes<V>: 'static {
     /// Renews what has not expired.
     fn renew(stamps: &mut Self::Stamps, expiry: Expiry);
 
+    /// The latest of them.
+    fn last(stamps: &Self::Stamps) -> Timestamp;
+
     /// How the stamps of a value were written that was written so itself.
     fn stamps_of(value: &Schema) -> Schema;
 
@@ -218,6 +221,10 @@ impl<V> Lifetimes<V> for Whole {
         }
     }
 
+    fn last(stamp: &Timestamp) -> Timestamp {
+        *stamp
+    }
+
     fn stamps_of(_: &Schema) -> Schema {
         Schema::I64
     }
@@ -244,6 +251,10 @@ impl<V: Data> Lifetimes<Vec<V>> for Elements {
 
     fn renew(stamps: &mut Vec<Timestamp>, expiry: Expiry) {
         stamps.iter_mut().for_each(|stamp| <Whole as Lifetimes<V>>::renew(stamp, expiry));
+    }
+
+    fn last(stamps: &Vec<Timestamp>) -> Timestamp {
+        stamps.iter().copied().max().unwrap_or(Timestamp::MIN)
     }
 
     fn stamps_of(_: &Schema) -> Schema {
@@ -279,6 +290,10 @@ where
 
     fn renew(stamps: &mut Self::Stamps, expiry: Expiry) {
         stamps.values_mut().for_each(|stamp| <Whole as Lifetimes<V>>::renew(stamp, expiry));
+    }
+
+    fn last(stamps: &Self::Stamps) -> Timestamp {
+        stamps.values().copied().max().unwrap_or(Timestamp::MIN)
     }
 
     fn stamps_of(map: &Schema) -> Schema {

@@ -8,22 +8,21 @@ use std::hash::BuildHasher;
 
 use foldhash::fast::RandomState;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::store::Captured;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::assigner::event_time;
 use super::operator::{Around, CONTENTS, encode};
-use super::panes::{Pane, Panes};
+use super::panes::{Hashed, Pane, Panes, SavedPane};
 use super::{Aligned, AlignedAs, TimeWindow, Window, WindowFold};
 use crate::Data;
 use crate::chain::Push;
 use crate::error::operator_error;
-use crate::key::{Key, KeySelector};
-use crate::state::{Layout, Schema};
-
-/// The start of a window, and what it holds by key.
-type SavedPane<K, C> = (Timestamp, Vec<(K, C)>);
+use crate::key::{Key, KeyHash, KeySelector};
+use crate::state::cold::{Hot, KEYS_AT_ONCE, Room, Wanted};
+use crate::state::{Frames, Layout, Schema};
 
 /// See the module.
 pub(crate) struct AlignedWindows<K, W, C> {
@@ -32,6 +31,7 @@ pub(crate) struct AlignedWindows<K, W, C> {
     lateness: i64,
     panes: Panes<K, C>,
     hasher: RandomState,
+    room: Room,
     /// The start of the last window of the last record: the next record is probably in the same.
     last_start: Timestamp,
     /// Where the record's key is, in each of its windows.
@@ -39,13 +39,14 @@ pub(crate) struct AlignedWindows<K, W, C> {
 }
 
 impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
-    pub(crate) fn new((aligned, window): AlignedAs<W>, lateness: i64) -> Self {
+    pub(crate) fn new((aligned, window): AlignedAs<W>, lateness: i64, room: Room) -> Self {
         Self {
             aligned,
             window,
             lateness,
             panes: Panes::default(),
             hasher: RandomState::default(),
+            room,
             last_start: Timestamp::MIN,
             positions: Vec::new(),
         }
@@ -53,13 +54,69 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
 
     /// Takes over what `before` holds.
     pub(crate) fn take_from(&mut self, before: Self) {
-        (self.panes, self.hasher) = (before.panes, before.hasher);
+        (self.panes, self.hasher, self.room) = (before.panes, before.hasher, before.room);
     }
 
-    /// Keeps the keys for which `keep` is true.
-    pub(crate) fn retain(&mut self, keep: impl Fn(&K) -> bool) {
-        let hasher = &self.hasher;
-        self.panes.retain(|pane| pane.retain(hasher, &keep));
+    /// Keeps the keys of some key groups.
+    pub(crate) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
+        for pane in &mut self.panes.panes {
+            pane.disk.iter_mut().try_for_each(|disk| disk.retain(kept.groups()))?;
+            Hashed(pane, &self.hasher).retain(&|hash| kept.keeps(hash));
+        }
+        self.panes.retain(|pane| !pane.entries.is_empty() || pane.has_cold());
+        Ok(())
+    }
+
+    /// Makes room for so many records. `keys` says which keys these have, if that matters.
+    pub(crate) fn make_room(&mut self, records: usize, keys: impl FnOnce(&mut Wanted)) -> OperatorResult<()> {
+        let for_disk = self.panes.panes.iter().flat_map(|pane| &pane.disk).map(|disk| disk.bytes()).sum();
+        if !self.room.is_tight(&self.panes, for_disk, records) {
+            return Ok(());
+        }
+        let mut wanted = self.room.wanted(records);
+        keys(&mut wanted);
+        self.room.make(&mut self.panes, &wanted, |panes, choice| {
+            let disks = panes.panes.len();
+            for pane in &mut panes.panes {
+                let mut disk = pane.disk.take().unwrap_or_else(|| Box::new(choice.disk()));
+                let has_left = disk.put_away(&mut Hashed(pane, &self.hasher), choice, disks);
+                pane.disk = Some(disk);
+                if !has_left? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        })
+    }
+
+    /// Has in memory what the windows of a batch's records hold of their keys, and room for more.
+    pub(crate) fn prepare<T, S>(
+        &mut self,
+        records: &[T],
+        timestamps: &[Timestamp],
+        selector: &S,
+    ) -> OperatorResult<()>
+    where
+        S: KeySelector<T, Key = K>,
+        K: Borrow<S::Borrowed>,
+    {
+        self.make_room(records.len(), |wanted| {
+            records.iter().for_each(|record| wanted.push(selector.with(record, KeyHash::key_hash), true));
+        })?;
+        for pane in self.panes.panes.iter_mut().filter(|pane| pane.has_cold()) {
+            let times = pane.start..=pane.start.saturating_add(self.aligned.size - 1);
+            let mut wanted = self.room.wanted(records.len());
+            for (record, _) in records.iter().zip(timestamps).filter(|(_, time)| times.contains(*time)) {
+                selector.with(record, |key| {
+                    wanted.push(key.key_hash(), pane.contains::<S::Borrowed>(&self.hasher, key))
+                });
+            }
+            let Some(mut disk) = pane.disk.take() else { continue };
+            let fetched = disk.fetch(&mut Hashed(pane, &self.hasher), wanted.into_missing());
+            pane.disk = Some(disk);
+            fetched?;
+        }
+        Ok(())
     }
 
     /// Adds what the checkpoint has.
@@ -70,12 +127,15 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         })?;
         for frame in restored.keyed(CONTENTS, reading.written())? {
             let panes: Vec<SavedPane<K, C>> = reading.read(CONTENTS, &frame?.1)?;
-            for (start, entries) in panes {
-                let at = self.panes.locate(start, 1, self.aligned.slide);
-                let (pane, hasher) = (&mut self.panes.panes[at], &self.hasher);
-                for (key, contents) in entries {
-                    let at = pane.position(hasher, hasher.hash_one(&key), &key);
-                    pane.entries[at as usize].1 = Some(contents);
+            let all = panes
+                .into_iter()
+                .flat_map(|(start, entries)| entries.into_iter().map(move |entry| (start, entry)));
+            let mut all = all.collect::<Vec<_>>().into_iter();
+            while all.len() > 0 {
+                self.make_room(all.len().min(KEYS_AT_ONCE), |_| ())?;
+                for (start, entry) in all.by_ref().take(KEYS_AT_ONCE) {
+                    let at = self.panes.locate(start, 1, self.aligned.slide);
+                    Hashed(&mut self.panes.panes[at], &self.hasher).add(entry);
                 }
             }
         }
@@ -104,6 +164,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         (self.window)(TimeWindow::new(start, start.saturating_add(self.aligned.size)))
     }
 
+    /// Takes a record of a batch that was [prepared](Self::prepare).
     #[inline]
     pub(crate) fn element<T, S, F, N>(
         &mut self,
@@ -111,7 +172,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         timestamp: Timestamp,
         selector: &S,
         fold: &mut F,
-        around: &mut Around<T, F::Out>,
+        around: &mut Around<K, W, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -172,7 +233,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         &mut self,
         before: Timestamp,
         fold: &mut F,
-        around: &mut Around<T, F::Out>,
+        around: &mut Around<K, W, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -189,11 +250,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             }
             let over = self.is_late(start, watermark);
             if end > before {
-                let window = self.time_window(start);
-                for (key, contents) in &mut self.panes.panes[at].entries {
-                    around.fire(fold, key, &window, contents, !over)?;
-                    around.out.drain(next)?;
-                }
+                self.fire(at, over, fold, around, next)?;
             }
             if over {
                 self.panes.drop_first();
@@ -204,10 +261,46 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         Ok(())
     }
 
+    /// Fires the keys of a pane: those in memory, then those on disk, a few at a time.
+    fn fire<T, F, N>(
+        &mut self,
+        at: usize,
+        is_over: bool,
+        fold: &mut F,
+        around: &mut Around<K, W, T, F::Out>,
+        next: &mut N,
+    ) -> OperatorResult<()>
+    where
+        T: Data,
+        F: WindowFold<K, W, T, Contents = C>,
+        N: Push<F::Out>,
+    {
+        let window = self.time_window(self.panes.panes[at].start);
+        // Keys that leave memory from now on have fired, and get a disk of their own.
+        let (mut unfired, mut fired) = (self.panes.panes[at].disk.take(), 0);
+        loop {
+            for (key, contents) in &mut self.panes.panes[at].entries[fired..] {
+                around.fire(fold, key, &window, contents, !is_over)?;
+                around.out.drain(next)?;
+            }
+            let Some(disk) = unfired.as_mut().filter(|disk| !disk.is_empty()) else { return Ok(()) };
+            if is_over {
+                Hashed(&mut self.panes.panes[at], &self.hasher).retain(&|_| false);
+            } else {
+                self.make_room(0, |_| ())?;
+            }
+            fired = self.panes.panes[at].entries.len();
+            disk.fetch_first(&mut Hashed(&mut self.panes.panes[at], &self.hasher))?;
+        }
+    }
+
     /// Captures all panes.
     pub(crate) fn capture(&self) -> Captured {
         let layout = self.layout();
         let panes: Vec<SavedPane<K, Option<C>>> = self.panes.panes.iter().map(capture).collect();
+        let disks = self.panes.panes.iter().flat_map(|pane| &pane.disk);
+        let on_disk: Vec<_> =
+            disks.map(|disk| disk.capture(vec![Frames::lists(CONTENTS, layout.text()).into()])).collect();
         Box::new(move |writer, max_parallelism| {
             let mut groups: Vec<Vec<SavedPane<K, C>>> = Vec::new();
             groups.resize_with(usize::from(max_parallelism), Vec::new);
@@ -229,7 +322,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
                 let rows = panes.iter().map(|(_, entries)| entries.len()).sum();
                 writer.keyed_rows(CONTENTS, layout.text(), group, rows, encode(&panes)?);
             }
-            Ok(())
+            on_disk.into_iter().try_for_each(|write| write(writer))
         })
     }
 }
@@ -240,6 +333,7 @@ fn capture<K: Clone, C: Clone>(pane: &Pane<K, C>) -> SavedPane<K, Option<C>> {
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_dataflow::operator::OperatorContext;
     use streamkeeper_dataflow::state::StateWriter;
 
     use super::*;
@@ -249,7 +343,8 @@ mod tests {
     #[test]
     fn panes_come_back_but_not_for_other_windows() {
         let aligned = |size| (Aligned { size, slide: 10, offset: 0 }, (|window| window) as fn(_) -> _);
-        let mut windows = Sums::new(aligned(10), 0);
+        let room = || Room::new(&OperatorContext::detached("op", 0, 1));
+        let mut windows = Sums::new(aligned(10), 0, room());
         for (start, key, sum) in [(10, "a", 1), (-10, "b", 2), (10, "b", 3)] {
             let at = windows.panes.locate(start, 1, 10);
             let pane = &mut windows.panes.panes[at];
@@ -259,7 +354,7 @@ mod tests {
         let mut writer = StateWriter::new("op");
         windows.capture()(&mut writer, 128).expect("plain values");
         let state = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("one fingerprint");
-        let mut restored = Sums::new(aligned(10), 0);
+        let mut restored = Sums::new(aligned(10), 0, room());
         restored.adopt(&state).expect("the same windows");
         let contents = |windows: &Sums| {
             let panes = windows
@@ -273,7 +368,7 @@ mod tests {
         };
         assert_eq!(contents(&restored).len(), 3);
         assert_eq!(contents(&restored), contents(&windows));
-        let error = Sums::new(aligned(20), 0).adopt(&state).err().map(|error| error.to_string());
+        let error = Sums::new(aligned(20), 0, room()).adopt(&state).err().map(|error| error.to_string());
         assert!(error.is_some_and(|error| error.contains("windows of 20 ms every 10 ms at 0 ms")));
     }
 }

@@ -4,7 +4,9 @@
 
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::{Evictor, PassThrough, ProcessWindowFunction, TimestampedValue, Window, WindowContext};
+use super::{
+    Evictor, PassThrough, ProcessWindowFunction, TimestampedValue, Window, WindowContext, WindowStates,
+};
 use crate::Data;
 use crate::aggregate::AggregateFunction;
 use crate::collector::Collector;
@@ -170,6 +172,15 @@ pub trait WindowFold<K, W, T>: Clone + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Declares the states of the function.
+    ///
+    /// # Errors
+    /// Those of the function.
+    fn declare_state(&mut self, states: &mut WindowStates<'_, K, W>) -> Result {
+        let _ = states;
+        Ok(())
+    }
+
     /// Adds a record.
     fn add(&mut self, contents: &mut Option<Self::Contents>, value: T, timestamp: Timestamp);
 
@@ -251,6 +262,10 @@ where
         self.function.0.open(info)
     }
 
+    fn declare_state(&mut self, states: &mut WindowStates<'_, K, W>) -> Result {
+        self.function.0.declare_state(states)
+    }
+
     #[inline]
     fn add(&mut self, contents: &mut Option<G::Contents>, value: T, timestamp: Timestamp) {
         self.gather.add(contents, value, timestamp);
@@ -296,6 +311,10 @@ where
 
     fn open(&mut self, info: &TaskInfo) -> Result {
         self.fold.open(info)
+    }
+
+    fn declare_state(&mut self, states: &mut WindowStates<'_, K, W>) -> Result {
+        self.fold.declare_state(states)
     }
 
     fn add(&mut self, contents: &mut Option<Self::Contents>, value: T, timestamp: Timestamp) {

@@ -3,21 +3,43 @@
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 
+use super::Window;
+use super::state::{Declared, WindowState, WindowStates};
 use crate::Data;
 use crate::collector::Collector;
 use crate::error::Result;
 use crate::process::{ProcessContext, TaskInfo};
+use crate::state::ValueState;
 
 /// What a window's function may ask and do. It can do all that a [`ProcessContext`] can; its timestamp is the window's.
 pub struct WindowContext<'a, W> {
     pub(crate) window: &'a W,
     pub(crate) process: ProcessContext<'a>,
+    pub(super) states: Option<&'a Declared<W>>,
 }
 
 impl<W> WindowContext<'_, W> {
     /// The window that is emitted.
     pub fn window(&self) -> &W {
         self.window
+    }
+}
+
+impl<'a, W: Window> WindowContext<'a, W> {
+    /// What the function keeps for the key across its windows: Flink's `globalState()`.
+    ///
+    /// # Errors
+    /// When it was not [declared](ProcessWindowFunction::declare_state) under this name and type.
+    pub fn global_state<V: Data>(&self, name: &str) -> Result<&'a ValueState<V>> {
+        Ok(Declared::global(self.states, name)?)
+    }
+
+    /// What the function keeps for the key and this window, which may be emitted several times: Flink's `windowState()`.
+    ///
+    /// # Errors
+    /// As for [`WindowContext::global_state`].
+    pub fn window_state<V: Data>(&self, name: &str) -> Result<WindowState<'a, W, V>> {
+        Ok(Declared::of_window(self.states, name, self.window)?)
     }
 }
 
@@ -73,6 +95,39 @@ pub trait ProcessWindowFunction<K, W, T>: Clone + Send + Sync + 'static {
     /// Any, to fail the task.
     fn open(&mut self, info: &TaskInfo) -> Result {
         let _ = info;
+        Ok(())
+    }
+
+    /// Declares the states that [`WindowContext::global_state`] and [`WindowContext::window_state`] give. Called once in each subtask, after `open`.
+    ///
+    /// ```
+    /// use streamkeeper_datastream::window::{ProcessWindowFunction, TimeWindow, WindowContext, WindowStates};
+    /// use streamkeeper_datastream::{Collector, Result};
+    ///
+    /// /// How many records a key has more than in its window before.
+    /// #[derive(Clone)]
+    /// struct Growth;
+    ///
+    /// impl ProcessWindowFunction<String, TimeWindow, i64> for Growth {
+    ///     type Out = i64;
+    ///
+    ///     fn declare_state(&mut self, states: &mut WindowStates<'_, String, TimeWindow>) -> Result {
+    ///         states.global_state::<i64>("before")
+    ///     }
+    ///
+    ///     fn process(&mut self, _: &String, context: &mut WindowContext<'_, TimeWindow>, elements: &[i64], out: &mut Collector<i64>) -> Result {
+    ///         let (before, now) = (context.global_state::<i64>("before")?, elements.len() as i64);
+    ///         out.collect(now - before.value().unwrap_or(0));
+    ///         before.update(now);
+    ///         Ok(())
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of the declarations, or any, to fail the task.
+    fn declare_state(&mut self, states: &mut WindowStates<'_, K, W>) -> Result {
+        let _ = states;
         Ok(())
     }
 

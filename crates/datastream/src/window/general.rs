@@ -17,7 +17,9 @@ use super::{Trigger, TriggerResult, Window, WindowAssigner, WindowAssignerContex
 use crate::Data;
 use crate::chain::Push;
 use crate::error::operator_error;
-use crate::key::{Key, KeySelector};
+use crate::key::{Key, KeyHash, KeySelector};
+use crate::state::TimeDomain;
+use crate::state::cold::Cold;
 
 /// See the module.
 pub(crate) struct GeneralWindows<T, K, A, G, C>
@@ -29,6 +31,7 @@ where
     pub(crate) trigger: G,
     pub(crate) lateness: i64,
     pub(crate) store: Store<K, A::Window, C, G::State>,
+    pub(crate) cold: Cold,
     /// The record's windows.
     pub(crate) windows: Vec<A::Window>,
     /// Which of the key's windows merge.
@@ -73,6 +76,36 @@ where
         self.assigner.is_event_time() && self.cleanup_time(window).is_some_and(|time| time <= watermark)
     }
 
+    /// Has the keys of a batch in memory, and room for their windows.
+    pub(crate) fn prepare<S>(&mut self, records: &[T], selector: &S) -> OperatorResult<()>
+    where
+        S: KeySelector<T, Key = K>,
+        K: Borrow<S::Borrowed>,
+    {
+        self.cold.prepare(&mut self.store, records.len(), |store, wanted| {
+            for record in records {
+                selector.with(record, |key| wanted.push(key.key_hash(), store.contains::<S::Borrowed>(key)));
+            }
+        })
+    }
+
+    /// No timer of a clock is due before this.
+    pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
+        self.store.next_timer(domain).into_iter().chain(self.cold.disk.next_due(domain)).min()
+    }
+
+    /// Takes the earliest timer of a clock that is due at `now`, with the slot of its key.
+    fn pop_due(
+        &mut self,
+        event_time: bool,
+        now: Timestamp,
+    ) -> OperatorResult<Option<(Timestamp, u32, A::Window)>> {
+        let domain = if event_time { TimeDomain::EventTime } else { TimeDomain::ProcessingTime };
+        self.cold.wake(&mut self.store, domain, now, |store| store.next_timer(domain))?;
+        Ok(self.store.pop_due(event_time, now))
+    }
+
+    /// Takes a record of a batch that was [prepared](Self::prepare).
     #[inline]
     pub(crate) fn element<S, F, N>(
         &mut self,
@@ -80,7 +113,7 @@ where
         timestamp: Timestamp,
         selector: &S,
         fold: &mut F,
-        around: &mut Around<T, F::Out>,
+        around: &mut Around<K, A::Window, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -136,7 +169,7 @@ where
         record: T,
         timestamp: Timestamp,
         fold: &mut F,
-        around: &mut Around<T, F::Out>,
+        around: &mut Around<K, A::Window, T, F::Out>,
     ) -> OperatorResult<()>
     where
         F: WindowFold<K, A::Window, T, Contents = C>,
@@ -185,7 +218,7 @@ where
         slot: u32,
         window: A::Window,
         fold: &mut F,
-        around: &mut Around<T, F::Out>,
+        around: &mut Around<K, A::Window, T, F::Out>,
     ) -> OperatorResult<usize>
     where
         F: WindowFold<K, A::Window, T, Contents = C>,
@@ -226,7 +259,7 @@ where
         slot: u32,
         at: usize,
         larger: A::Window,
-        around: &mut Around<T, O>,
+        around: &mut Around<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
         let Some((_, live, of_key, timers)) = parts(&mut self.store, slot, at) else { return Ok(()) };
         if live.window == larger {
@@ -241,7 +274,12 @@ where
     }
 
     /// Forgets a window of a key.
-    fn retire<O: Data>(&mut self, slot: u32, at: usize, around: &mut Around<T, O>) -> OperatorResult<()> {
+    fn retire<O: Data>(
+        &mut self,
+        slot: u32,
+        at: usize,
+        around: &mut Around<K, A::Window, T, O>,
+    ) -> OperatorResult<()> {
         let Some(of_key) = &mut self.store.slots[slot as usize] else { return Ok(()) };
         let live = of_key.windows.swap_remove(at);
         self.clear(slot, live, self.assigner.is_event_time(), around)
@@ -253,7 +291,7 @@ where
         slot: u32,
         mut gone: Live<A::Window, C, G::State>,
         event_time: bool,
-        around: &mut Around<T, O>,
+        around: &mut Around<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
         let cleanup = self.cleanup_time(&gone.window);
         let Some(of_key) = &mut self.store.slots[slot as usize] else { return Ok(()) };
@@ -281,14 +319,14 @@ where
         event_time: bool,
         now: Timestamp,
         fold: &mut F,
-        around: &mut Around<T, F::Out>,
+        around: &mut Around<K, A::Window, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
         F: WindowFold<K, A::Window, T, Contents = C>,
         N: Push<F::Out>,
     {
-        while let Some((time, slot, window)) = self.store.pop_due(event_time, now) {
+        while let Some((time, slot, window)) = self.pop_due(event_time, now)? {
             let merging = self.assigner.is_merging();
             let is_cleanup = self.assigner.is_event_time() == event_time
                 && self.cleanup_time(&window).is_some_and(|cleanup| cleanup == time);
@@ -327,13 +365,13 @@ fn parts<K, W, C, S>(store: &mut Store<K, W, C, S>, slot: u32, at: usize) -> Opt
 }
 
 /// Does what a trigger says.
-fn act<T: Data, K, W: Window, C, S, F>(
+fn act<T: Data, K: Key + Sync, W: Window, C, S, F>(
     result: TriggerResult,
     is_last: bool,
     key: &K,
     live: &mut Live<W, C, S>,
     fold: &mut F,
-    around: &mut Around<T, F::Out>,
+    around: &mut Around<K, W, T, F::Out>,
 ) -> OperatorResult<()>
 where
     F: WindowFold<K, W, T, Contents = C>,

@@ -44,6 +44,7 @@ mod merging;
 mod operator;
 mod panes;
 mod session;
+mod state;
 mod store;
 mod stream;
 mod time_window;
@@ -68,6 +69,7 @@ pub use operator::{WindowLogic, Windows};
 pub use session::{
     DynamicGap, EventTimeSessionWindows, GlobalWindows, ProcessingTimeSessionWindows, SessionGap,
 };
+pub use state::{WindowState, WindowStates};
 pub use stream::WindowedStream;
 pub use time_window::{GlobalWindow, TimeWindow, Window};
 pub use trigger::{Trigger, TriggerContext, TriggerResult};

@@ -19,15 +19,18 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::aligned::AlignedWindows;
 use super::general::GeneralWindows;
+use super::state::{Declared, FunctionState, Lifetime};
 use super::store::Store;
 use super::{Trigger, Window, WindowAssigner, WindowContext, WindowFold};
 use crate::Data;
 use crate::chain::{Logic, Push, Stage};
 use crate::collector::Collector;
 use crate::error::operator_error;
-use crate::key::{KeyHash, KeySelector};
+use crate::key::{Key, KeySelector};
 use crate::process::{Runtime, TaskInfo};
 use crate::side::OutputTag;
+use crate::state::TimeDomain;
+use crate::state::cold::{Cold, Hot, Room};
 
 /// The name of the state that holds the windows.
 pub(crate) const CONTENTS: &str = "window-contents";
@@ -38,17 +41,19 @@ pub(crate) fn encode(value: &impl Serialize) -> OperatorResult<Vec<u8>> {
 }
 
 /// What surrounds the windows of a subtask: records of `T` come in, records of `O` go out.
-pub(crate) struct Around<T, O> {
+pub(crate) struct Around<K, W, T, O> {
     pub(crate) runtime: Runtime,
     pub(crate) out: Collector<O>,
     late: Option<OutputTag<T>>,
     metrics: Arc<TaskMetrics>,
+    /// Where the function keeps any.
+    states: Option<FunctionState<K, W>>,
 }
 
-impl<T: Data, O: Data> Around<T, O> {
+impl<K: Key + Sync, W: Window, T: Data, O: Data> Around<K, W, T, O> {
     /// Emits a window of a key, unless it is empty.
     #[inline]
-    pub(crate) fn fire<K, W: Window, F: WindowFold<K, W, T, Out = O>>(
+    pub(crate) fn fire<F: WindowFold<K, W, T, Out = O>>(
         &mut self,
         fold: &mut F,
         key: &K,
@@ -61,8 +66,15 @@ impl<T: Data, O: Data> Around<T, O> {
         }
         let timestamp = window.max_timestamp();
         self.out.at(timestamp);
-        let mut context = WindowContext { window, process: self.runtime.context(timestamp) };
-        fold.fire(key, &mut context, contents, keep, &mut self.out).map_err(operator_error)
+        let (process, out) = (self.runtime.context(timestamp), &mut self.out);
+        let call = |states: Option<&Declared<W>>| {
+            let mut context = WindowContext { window, process, states };
+            fold.fire(key, &mut context, contents, keep, out).map_err(operator_error)
+        };
+        match &mut self.states {
+            None => call(None),
+            Some(states) => states.with(key, window, |declared| call(Some(declared))),
+        }
     }
 
     /// A record came to no window: if that is because it was late, it goes to the side output or is counted.
@@ -145,7 +157,7 @@ where
     F: WindowFold<S::Key, A::Window, T>,
 {
     fold: F,
-    around: Around<T, F::Out>,
+    around: Around<S::Key, A::Window, T, F::Out>,
     windows: Kind<T, S, A, G, F>,
     share: KeyedShare,
 }
@@ -157,9 +169,12 @@ where
     G: Trigger<T, A::Window>,
     F: WindowFold<S::Key, A::Window, T>,
 {
-    /// What another subtask may take over: the windows, whose they are, and the watermark. The function is gone by then.
-    fn into_kept(self) -> (Kind<T, S, A, G, F>, KeyedShare, Timestamp) {
-        (self.windows, self.share, self.around.runtime.watermark)
+    /// What another subtask may take over: the windows, whose they are, and the watermark; and the states of the function, which is gone by then.
+    #[expect(clippy::type_complexity, reason = "it is taken apart at once")]
+    fn into_kept(
+        self,
+    ) -> ((Kind<T, S, A, G, F>, KeyedShare, Timestamp), Option<FunctionState<S::Key, A::Window>>) {
+        ((self.windows, self.share, self.around.runtime.watermark), self.around.states)
     }
 }
 
@@ -188,7 +203,9 @@ where
     fn take_from(&mut self, before: Self) -> OperatorResult<()> {
         match (self, before) {
             (Self::Aligned(windows), Self::Aligned(before)) => windows.take_from(before),
-            (Self::General(windows, _), Self::General(before, _)) => windows.store = before.store,
+            (Self::General(windows, _), Self::General(before, _)) => {
+                (windows.store, windows.cold) = (before.store, before.cold)
+            }
             (Self::Aligned(_), Self::General(..)) | (Self::General(..), Self::Aligned(_)) => {
                 return Err(OperatorError::recoverable("the windows were of another kind before"));
             }
@@ -213,23 +230,37 @@ where
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         match &mut self.windows {
             Kind::Aligned(windows) => windows.adopt(restored),
-            Kind::General(windows, _) => windows.store.adopt(restored),
+            Kind::General(windows, _) => windows.store.adopt(restored, &mut windows.cold),
         }
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
         match &mut self.windows {
-            Kind::Aligned(windows) => windows.retain(|key| kept.keeps(key.key_hash())),
-            Kind::General(windows, _) => windows.store.retain(|key| kept.keeps(key.key_hash())),
+            Kind::Aligned(windows) => windows.retain(kept),
+            Kind::General(windows, _) => {
+                windows.store.retain(&|hash| kept.keeps(hash));
+                windows.cold.disk.retain(kept.groups())
+            }
         }
-        Ok(())
     }
 
     fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
-        Ok(vec![match &self.windows {
-            Kind::Aligned(windows) => windows.capture(),
-            Kind::General(windows, _) => windows.store.capture(),
-        }])
+        // Others may need the room though no records come here.
+        let mut all = vec![match &mut self.windows {
+            Kind::Aligned(windows) => {
+                windows.make_room(0, |_| ())?;
+                windows.capture()
+            }
+            Kind::General(GeneralWindows { store, cold, .. }, _) => {
+                cold.make_room(store, 0)?;
+                store.capture(&cold.disk)
+            }
+        }];
+        if let Some(states) = &mut self.around.states {
+            let write = states.backend.snapshot()?;
+            all.push(Box::new(move |writer, _| write(writer)));
+        }
+        Ok(all)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -260,17 +291,23 @@ where
                  trigger whose `can_merge` holds, or an assigner whose windows do not merge",
             ));
         }
-        let before = before.map(Running::into_kept);
+        let (before, states) = before.map(Running::into_kept).unzip();
         let mut fold = self.fold.clone();
         fold.open(&TaskInfo::new(context)).map_err(operator_error)?;
+        let domain =
+            if self.assigner.is_event_time() { TimeDomain::EventTime } else { TimeDomain::ProcessingTime };
+        let lifetime = Lifetime { domain, lateness: self.lateness, is_merging: self.assigner.is_merging() };
+        let states =
+            FunctionState::open(states.flatten(), context, lifetime, |states| fold.declare_state(states))?;
         let windows = match self.assigner.aligned().filter(|_| self.trigger.is_event_time_trigger()) {
-            Some(aligned) => Kind::Aligned(AlignedWindows::new(aligned, self.lateness)),
+            Some(aligned) => Kind::Aligned(AlignedWindows::new(aligned, self.lateness, Room::new(context))),
             None => Kind::General(
                 GeneralWindows {
                     assigner: self.assigner.clone(),
                     trigger: self.trigger.clone(),
                     lateness: self.lateness,
                     store: Store::default(),
+                    cold: Cold::new(context),
                     windows: Vec::new(),
                     merged: Vec::new(),
                     existing: Vec::new(),
@@ -283,6 +320,7 @@ where
             out: Collector::default(),
             late: self.late.clone(),
             metrics: context.metrics.clone(),
+            states,
         };
         let mut running = Running { fold, around, windows, share: KeyedShare::default() };
         if let Some((before, share, watermark)) = before {
@@ -316,18 +354,36 @@ where
         Ok(())
     }
 
-    #[inline]
     fn element<N: Push<F::Out>>(
         &mut self,
         value: T,
         timestamp: Timestamp,
         next: &mut N,
     ) -> OperatorResult<()> {
+        self.elements(std::iter::once(value), vec![timestamp], next)
+    }
+
+    fn elements<N: Push<F::Out>>(
+        &mut self,
+        values: impl Iterator<Item = T>,
+        timestamps: Vec<Timestamp>,
+        next: &mut N,
+    ) -> OperatorResult<()> {
         let Some(Running { fold, around, windows, .. }) = &mut self.running else { return Ok(()) };
-        let selector = &self.stage.selector;
+        let (selector, values) = (&self.stage.selector, values.collect::<Vec<T>>());
         match windows {
-            Kind::Aligned(windows) => windows.element(value, timestamp, selector, fold, around, next),
-            Kind::General(windows, _) => windows.element(value, timestamp, selector, fold, around, next),
+            Kind::Aligned(windows) => {
+                windows.prepare(&values, &timestamps, selector)?;
+                let mut records = values.into_iter().zip(timestamps);
+                records
+                    .try_for_each(|(value, time)| windows.element(value, time, selector, fold, around, next))
+            }
+            Kind::General(windows, _) => {
+                windows.prepare(&values, selector)?;
+                let mut records = values.into_iter().zip(timestamps);
+                records
+                    .try_for_each(|(value, time)| windows.element(value, time, selector, fold, around, next))
+            }
         }
     }
 
@@ -345,23 +401,26 @@ where
                 Kind::Aligned(windows) => windows.watermark(before, fold, around, next)?,
                 Kind::General(windows, _) => windows.advance(true, watermark, fold, around, next)?,
             }
+            around
+                .states
+                .iter_mut()
+                .try_for_each(|states| states.advance(TimeDomain::EventTime, watermark))?;
         }
         Ok(watermark)
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        match &self.running.as_ref()?.windows {
-            Kind::Aligned(_) => None,
-            Kind::General(windows, _) => windows.store.timers.processing.first().map(|(time, ..)| *time),
-        }
+        let (Running { windows, around, .. }, domain) = (self.running.as_ref()?, TimeDomain::ProcessingTime);
+        let Kind::General(windows, _) = windows else { return None };
+        let of_states = around.states.as_ref().and_then(|states| states.backend.next_timer(domain));
+        windows.next_timer(domain).into_iter().chain(of_states).min()
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
         let Some(Running { fold, around, windows, .. }) = &mut self.running else { return Ok(()) };
-        match windows {
-            Kind::Aligned(_) => Ok(()),
-            Kind::General(windows, _) => windows.advance(false, now_ms, fold, around, next),
-        }
+        let Kind::General(windows, _) = windows else { return Ok(()) };
+        windows.advance(false, now_ms, fold, around, next)?;
+        around.states.iter_mut().try_for_each(|states| states.advance(TimeDomain::ProcessingTime, now_ms))
     }
 
     fn end_step<N: Push<F::Out>>(&mut self, _: &mut N) -> OperatorResult<()> {

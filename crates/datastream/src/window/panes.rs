@@ -1,7 +1,7 @@
 //! Aligned windows of event time as panes: one map of keys per window, emitted and dropped whole.
 //!
 //! Invariants: panes are in order of their starts; within a pane, keys are in the order in which they came, so that the same
-//! input gives the same output.
+//! input gives the same output while all fit into memory. A key's contents are in the pane's entries or on its disk, never both.
 
 use std::borrow::Borrow;
 use std::collections::VecDeque;
@@ -9,11 +9,18 @@ use std::hash::{BuildHasher, Hash};
 
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
-use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
 use streamkeeper_dataflow::time::Timestamp;
 
+use crate::Data;
+use crate::key::Key;
+use crate::state::cold::{Choice, Disk, Hot, Leaving, Measured, Sample, decode, heap_bytes};
+
+/// The start of a window, and what it holds by key: as a checkpoint has it, and a disk.
+pub(crate) type SavedPane<K, C> = (Timestamp, Vec<(K, C)>);
+
 /// What one window holds, by key.
-#[derive(Clone)]
 pub(crate) struct Pane<K, C> {
     /// When the window starts.
     pub(crate) start: Timestamp,
@@ -21,6 +28,8 @@ pub(crate) struct Pane<K, C> {
     pub(crate) entries: Vec<(K, Option<C>)>,
     /// Positions in `entries`, by hash.
     index: HashTable<u32>,
+    /// The keys that have left memory, once there are any.
+    pub(crate) disk: Option<Box<Disk>>,
 }
 
 impl<K: Hash + Eq, C> Pane<K, C> {
@@ -48,16 +57,56 @@ impl<K: Hash + Eq, C> Pane<K, C> {
         }
     }
 
-    /// Keeps the entries of keys for which `keep` is true, in their order; false when none is left.
-    pub(crate) fn retain(&mut self, hasher: &RandomState, keep: impl Fn(&K) -> bool) -> bool {
-        let entries = Renumbering::new(self.entries.iter().map(|(key, _)| keep(key)));
-        entries.apply(&mut self.entries);
-        self.index.retain(|at| entries.get(*at).map(|new| *at = new).is_some());
-        if self.index.len() < self.index.capacity() / 2 {
-            let entries = &self.entries;
-            self.index.shrink_to_fit(|at| hasher.hash_one(&entries[*at as usize].0));
+    pub(crate) fn contains<Q>(&self, hasher: &RandomState, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+        Q: ?Sized + Eq + Hash,
+    {
+        self.index.find(hasher.hash_one(key), |at| self.entries[*at as usize].0.borrow() == key).is_some()
+    }
+
+    /// Whether any of its keys is on disk.
+    pub(crate) fn has_cold(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| !disk.is_empty())
+    }
+}
+
+/// A pane, with what finds its keys.
+pub(crate) struct Hashed<'a, K, C>(pub(crate) &'a mut Pane<K, C>, pub(crate) &'a RandomState);
+
+impl<K: Key, C: Data> Hashed<'_, K, C> {
+    /// Adds the contents of a key that is not there.
+    pub(crate) fn add(&mut self, (key, contents): (K, C)) {
+        let at = self.0.position(self.1, self.1.hash_one(&key), &key);
+        self.0.entries[at as usize].1 = Some(contents);
+    }
+}
+
+impl<K: Key, C: Data> Hot for Hashed<'_, K, C> {
+    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+        for (key, contents) in &self.0.entries {
+            if let (Some(place), Some(contents)) = (choice.leaves(key.key_hash()), contents) {
+                leaving.push(place, (0, Timestamp::MAX), &(self.0.start, [(key, contents)].as_slice()))?;
+            }
         }
-        !self.entries.is_empty()
+        Ok(())
+    }
+
+    fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
+        let Self(Pane { entries, index, .. }, hasher) = self;
+        entries.retain(|(key, _)| keep(key.key_hash()));
+        entries.shrink_to_fit();
+        *index = HashTable::with_capacity(entries.len());
+        let hash = |at: &u32| hasher.hash_one(&entries[*at as usize].0);
+        for at in 0..entries.len() as u32 {
+            index.insert_unique(hash(&at), at, hash);
+        }
+    }
+
+    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
+        let ((_, entries), _) = decode::<SavedPane<K, C>>(entry)?;
+        entries.into_iter().for_each(|entry| self.add(entry));
+        Ok(())
     }
 }
 
@@ -95,8 +144,10 @@ impl<K, C> Panes<K, C> {
             let (at, start) = (self.hint + n, first + n as i64 * slide);
             if self.panes.get(at).is_none_or(|pane| pane.start != start) {
                 let entries = Vec::with_capacity(self.expected);
-                self.panes
-                    .insert(at, Pane { start, entries, index: HashTable::with_capacity(self.expected) });
+                self.panes.insert(
+                    at,
+                    Pane { start, entries, index: HashTable::with_capacity(self.expected), disk: None },
+                );
             }
         }
         self.hint
@@ -115,6 +166,34 @@ impl<K, C> Panes<K, C> {
             self.expected = pane.entries.len();
             self.hint = self.hint.saturating_sub(1);
         }
+    }
+}
+
+impl<K: Key, C: Data> Measured for Panes<K, C> {
+    fn keys(&self) -> usize {
+        self.panes.iter().map(|pane| pane.entries.len()).sum()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        let of_pane = |Pane { entries, index, .. }: &Pane<K, C>| {
+            let keys = entries.len() + more;
+            vector_bytes(entries, keys) + table_bytes(index.allocation_size(), index.capacity(), keys)
+        };
+        self.panes.iter().map(of_pane).sum()
+    }
+
+    fn heap_bytes(&self, sample: Sample) -> usize {
+        // The entries of all panes, one behind the other: where those of each end.
+        let mut keys = 0;
+        let count = |pane: &Pane<K, C>| {
+            keys += pane.entries.len();
+            keys
+        };
+        let ends: Vec<usize> = self.panes.iter().map(count).collect();
+        sample.sum(keys, |at| {
+            let pane = ends.partition_point(|end| *end <= at);
+            heap_bytes(&self.panes[pane].entries[ends[pane] - at - 1])
+        })
     }
 }
 

@@ -4,22 +4,27 @@
 //! key. All of it is written by key group.
 
 use std::borrow::Borrow;
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, Hash};
 
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::store::Captured;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::Window;
 use super::operator::{CONTENTS, encode};
-use super::trigger::{KnownTimer, OwnTimers, WindowTimers};
+use super::trigger::{KnownTimer, OwnTimers, WindowTimer, WindowTimers};
 use crate::Data;
 use crate::key::Key;
-use crate::state::{Layout, Schema};
+use crate::state::cold::{
+    Choice, Cold, Disk, Hot, KEYS_AT_ONCE, Leaving, Measured, Sample, decode, heap_bytes,
+};
+use crate::state::{Frames, Layout, Schema, TimeDomain};
 
 /// A window that exists.
 #[derive(Clone)]
@@ -73,28 +78,8 @@ impl<K, W, C, S> Default for Store<K, W, C, S> {
 }
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
-    /// Keeps the keys for which `keep` is true.
-    pub(crate) fn retain(&mut self, keep: impl Fn(&K) -> bool) {
-        let stays =
-            |of_key: &Option<KeyWindows<K, W, C, S>>| of_key.as_ref().is_some_and(|of_key| keep(&of_key.key));
-        let slots = Renumbering::new(self.slots.iter().map(stays));
-        slots.apply(&mut self.slots);
-        self.free = Vec::new();
-        self.index.retain(|slot| slots.get(*slot).map(|new| *slot = new).is_some());
-        if self.index.len() < self.index.capacity() / 2 {
-            let (of, hasher) = (&self.slots, &self.hasher);
-            let hash =
-                |slot: &u32| of[*slot as usize].as_ref().map_or(0, |of_key| hasher.hash_one(&of_key.key));
-            self.index.shrink_to_fit(hash);
-        }
-        for timers in [&mut self.timers.event, &mut self.timers.processing] {
-            let all = std::mem::take(timers).into_iter();
-            *timers = all.filter_map(|(time, slot, window)| Some((time, slots.get(slot)?, window))).collect();
-        }
-    }
-
     /// Adds what the checkpoint has.
-    pub(crate) fn adopt(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+    pub(crate) fn adopt(&mut self, restored: &RestoredState, cold: &mut Cold) -> OperatorResult<()> {
         let reading = Self::layout().reading(
             restored,
             (CONTENTS, StateKind::Keyed),
@@ -105,28 +90,55 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
             },
         )?;
         for frame in restored.keyed(CONTENTS, reading.written())? {
-            let saved: Vec<Saved<K, W, C, S>> = reading.read(CONTENTS, &frame?.1)?;
-            for (key, windows, event, processing) in saved {
-                let slot = self.slot(&key);
-                let Some(of_key) = &mut self.slots[slot as usize] else { continue };
-                for (window, contents, trigger) in windows {
-                    of_key.windows.push(Live { window, contents, trigger, timer: None });
-                }
-                for (event_time, timers) in [(true, event), (false, processing)] {
-                    for (time, window) in timers {
-                        OwnTimers {
-                            all: &mut self.timers,
-                            slot,
-                            window: &window,
-                            of_key: &mut of_key.timers,
-                            known: &mut None,
-                        }
-                        .register(event_time, time);
-                    }
-                }
+            let mut saved = reading.read::<Vec<Saved<K, W, C, S>>>(CONTENTS, &frame?.1)?.into_iter();
+            while saved.len() > 0 {
+                cold.make_room(self, saved.len().min(KEYS_AT_ONCE))?;
+                saved.by_ref().take(KEYS_AT_ONCE).for_each(|of_key| self.add(of_key));
             }
         }
         Ok(())
+    }
+
+    /// Adds a key that is not there.
+    fn add(&mut self, (key, windows, event, processing): Saved<K, W, C, S>) {
+        let slot = self.slot(&key);
+        let Some(of_key) = &mut self.slots[slot as usize] else { return };
+        let live = |(window, contents, trigger)| Live { window, contents, trigger, timer: None };
+        of_key.windows.extend(windows.into_iter().map(live));
+        for (event_time, timers) in [(true, event), (false, processing)] {
+            for (time, window) in timers {
+                OwnTimers {
+                    all: &mut self.timers,
+                    slot,
+                    window: &window,
+                    of_key: &mut of_key.timers,
+                    known: &mut None,
+                }
+                .register(event_time, time);
+            }
+        }
+    }
+
+    fn timers_of(&self, domain: TimeDomain) -> &BTreeSet<WindowTimer<W>> {
+        match domain {
+            TimeDomain::EventTime => &self.timers.event,
+            TimeDomain::ProcessingTime => &self.timers.processing,
+        }
+    }
+
+    /// When the earliest timer of a clock is due.
+    pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
+        self.timers_of(domain).first().map(|(time, ..)| *time)
+    }
+
+    pub(crate) fn contains<Q>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+        Q: ?Sized + Eq + Hash,
+    {
+        let is_it =
+            |slot: &u32| self.slots[*slot as usize].as_ref().is_some_and(|of_key| of_key.key.borrow() == key);
+        self.index.find(self.hasher.hash_one(key), is_it).is_some()
     }
 
     fn layout() -> Layout {
@@ -190,8 +202,9 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
         Some(timer)
     }
 
-    /// Captures everything.
-    pub(crate) fn capture(&self) -> Captured {
+    /// Captures everything, with what is on `disk`.
+    pub(crate) fn capture(&self, disk: &Disk) -> Captured {
+        let on_disk = disk.capture(vec![Frames::lists(CONTENTS, Self::layout().text()).into()]);
         let slots = self.slots.clone();
         let (event, processing) = (self.timers.event.clone(), self.timers.processing.clone());
         Box::new(move |writer, max_parallelism| {
@@ -225,8 +238,85 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
                     writer.keyed_rows(CONTENTS, layout.text(), group, rows, encode(&keys)?);
                 }
             }
-            Ok(())
+            on_disk(writer)
         })
+    }
+}
+
+impl<K: Key + Sync, W: Window, C: Data, S: Data> Measured for Store<K, W, C, S> {
+    fn keys(&self) -> usize {
+        self.index.len()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        let keys = self.index.len() + more;
+        // The nodes of a tree are half full where times grow.
+        let timers =
+            2 * (self.timers.event.len() + self.timers.processing.len()) * size_of::<WindowTimer<W>>();
+        table_bytes(self.index.allocation_size(), self.index.capacity(), keys)
+            + vector_bytes(&self.slots, keys)
+            + timers
+    }
+
+    fn heap_bytes(&self, sample: Sample) -> usize {
+        let of_key = |KeyWindows { key, windows, .. }: &KeyWindows<K, W, C, S>| {
+            let within = windows.iter().map(|live| heap_bytes(&live.contents) + heap_bytes(&live.trigger));
+            heap_bytes(key) + vector_bytes(windows, 0) + within.sum::<usize>()
+        };
+        sample.sum(self.slots.len(), |slot| self.slots[slot].as_ref().map_or(0, of_key))
+    }
+}
+
+impl<K: Key + Sync, W: Window, C: Data, S: Data> Hot for Store<K, W, C, S> {
+    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+        let place = |of_key: &Option<KeyWindows<K, W, C, S>>| choice.leaves(of_key.as_ref()?.key.key_hash());
+        let places: Vec<Option<u64>> = self.slots.iter().map(place).collect();
+        // By clock, in the order of slots and then of time.
+        let mut timers = TimeDomain::BOTH.map(|domain| {
+            let leave = self.timers_of(domain).iter().filter(|(_, slot, _)| places[*slot as usize].is_some());
+            let mut leave: Vec<&WindowTimer<W>> = leave.collect();
+            leave.sort_by_key(|(_, slot, _)| *slot);
+            leave.into_iter().peekable()
+        });
+        let (mut windows, mut own) = (Vec::new(), [Vec::new(), Vec::new()]);
+        for (slot, (of_key, place)) in (0..).zip(self.slots.iter().zip(places.iter().copied())) {
+            let (Some(of_key), Some(place)) = (of_key, place) else { continue };
+            for ((domain, timers), own) in TimeDomain::BOTH.into_iter().zip(&mut timers).zip(&mut own) {
+                own.clear();
+                while let Some((time, _, window)) = timers.next_if(|(_, of, _)| *of == slot) {
+                    own.push((*time, window));
+                }
+                own.first().into_iter().for_each(|(time, _)| leaving.due(place, domain, *time));
+            }
+            windows.clear();
+            windows.extend(of_key.windows.iter().map(|live| (&live.window, &live.contents, &live.trigger)));
+            leaving.push(place, (0, Timestamp::MAX), &(&of_key.key, &windows, &own[0], &own[1]))?;
+        }
+        Ok(())
+    }
+
+    fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
+        let stays = |of_key: &Option<KeyWindows<K, W, C, S>>| {
+            of_key.as_ref().is_some_and(|of_key| keep(of_key.key.key_hash()))
+        };
+        let slots = Renumbering::new(self.slots.iter().map(stays));
+        slots.apply(&mut self.slots);
+        self.free = Vec::new();
+        self.index = HashTable::with_capacity(slots.len());
+        let (of, hasher) = (&self.slots, &self.hasher);
+        let hash = |slot: &u32| of[*slot as usize].as_ref().map_or(0, |of_key| hasher.hash_one(&of_key.key));
+        for slot in 0..of.len() as u32 {
+            self.index.insert_unique(hash(&slot), slot, hash);
+        }
+        for timers in [&mut self.timers.event, &mut self.timers.processing] {
+            let all = std::mem::take(timers).into_iter();
+            *timers = all.filter_map(|(time, slot, window)| Some((time, slots.get(slot)?, window))).collect();
+        }
+    }
+
+    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
+        self.add(decode(entry)?.0);
+        Ok(())
     }
 }
 
@@ -234,6 +324,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
 mod tests {
     use super::*;
     use crate::window::TimeWindow;
+    use streamkeeper_dataflow::operator::OperatorContext;
     use streamkeeper_dataflow::state::StateWriter;
 
     type Sums = Store<String, TimeWindow, i64, u64>;
@@ -276,14 +367,15 @@ mod tests {
             set_timer(&mut store, slot, window, n % 2 == 0, n);
         }
         let mut writer = StateWriter::new("op");
-        store.capture()(&mut writer, 128).expect("plain values");
+        let mut cold = Cold::new(&OperatorContext::detached("op", 0, 1));
+        store.capture(&cold.disk)(&mut writer, 128).expect("plain values");
         let segments = writer.into_segments();
         let mut seen = Vec::new();
         for (subtask, groups) in [0..50, 50..128].into_iter().enumerate() {
             let restored = RestoredState::share(&segments, subtask, 2, |group| groups.contains(&group))
                 .expect("one fingerprint");
             let mut part = Sums::default();
-            part.adopt(&restored).expect("the same types");
+            part.adopt(&restored, &mut cold).expect("the same types");
             for event_time in [true, false] {
                 while let Some((time, slot, window)) = part.pop_due(event_time, 1000) {
                     let of_key = part.slots[slot as usize].as_ref().expect("in use");

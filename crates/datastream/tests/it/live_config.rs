@@ -384,6 +384,44 @@ fn a_document_that_does_not_fit_fails_the_job_and_says_where() {
     }
 }
 
+/// Emits the threshold of the last revision that had one.
+#[derive(Clone)]
+struct LastValid;
+
+impl ProcessFunction<u64> for LastValid {
+    type Out = (u64, u64);
+
+    fn process_element(
+        &mut self,
+        _: u64,
+        context: &mut ProcessContext<'_>,
+        out: &mut Collector<(u64, u64)>,
+    ) -> Result {
+        let rules = context.config_or_last_valid::<Rules>("rules")?;
+        out.collect(rules.map_or((0, 0), |rules| (rules.revision(), rules.threshold)));
+        Ok(())
+    }
+}
+
+#[test]
+fn the_last_revision_that_fits_stays_in_force_for_who_asks_for_that() -> Result {
+    let broken = |revision| {
+        let data = serde_json::json!({"threshold": "high"});
+        ConfigSnapshot::from_iter([("rules".to_owned(), ConfigDocument { revision, data })])
+    };
+    let mut harness = OperatorHarness::new(|numbers| numbers.process(LastValid))?;
+    for config in [rules(1), broken(2), broken(3), rules(4)] {
+        harness.set_config(config)?;
+        harness.push(0, 0)?;
+    }
+    let seen: Vec<_> = harness.take_records().into_iter().map(|(seen, _)| seen).collect();
+    assert_eq!(seen, [(1, 10), (1, 10), (1, 10), (4, 40)]);
+    let mut first = harness.subtask(0, 1)?;
+    first.set_config(broken(1))?;
+    assert!(first.push(0, 0).is_err(), "there is none to go on with");
+    Ok(())
+}
+
 #[test]
 fn a_job_that_nobody_gives_its_documents_does_not_start() {
     let env = StreamExecutionEnvironment::new();

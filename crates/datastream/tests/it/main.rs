@@ -19,4 +19,5 @@ mod watermarks;
 mod windows;
 mod windows_jobs;
 mod windows_restore;
+mod windows_state;
 mod windows_triggers;

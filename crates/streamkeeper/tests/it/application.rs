@@ -58,6 +58,9 @@ impl Processes {
             "execution.checkpointing.interval=100 ms".into(),
             "restart-strategy.type=none".into(),
             "taskmanager.numberOfTaskSlots=1".into(),
+            // Keys leave for the disk with each checkpoint.
+            "taskmanager.memory.managed.size=1".into(),
+            format!("io.tmp.dirs={}", self.directory.display()),
             "jobmanager.rpc.port=0".into(),
             "rest.port=0".into(),
         ] {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use streamkeeper_dataflow::batch::{Either, Records};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::{Random, check, only};
+use super::{Random, check, check_in_memory, only};
 use crate::process::TaskInfo;
 use crate::state::{
     ListState, MapState, OperatorStateReader, OperatorStateWriter, StateDescriptor, StateTtlConfig,
@@ -168,7 +168,7 @@ fn each_operator_of_a_chain_keeps_its_own_or_is_opened_again() {
             )
             .map(|pair| format!("{pair:?}"))
     });
-    check("chain", harness.expect("opens"), row, only);
+    check_in_memory("chain", harness.expect("opens"), row, only);
 }
 
 /// Holds a record of either side until one of the other comes.

@@ -5,6 +5,7 @@
 //! whatever comes next, in its timers and in what it drops as late.
 
 mod functions;
+mod on_disk;
 mod windows;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use std::fmt::Debug;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::time::Timestamp;
 
+use self::on_disk::Together;
 use super::{HarnessSnapshot, OperatorHarness};
 use crate::{Data, chain::Feed};
 
@@ -94,8 +96,19 @@ fn output<B: Feed, O: Data + Debug>(
     (out, harness.context.metrics.num_late_records_dropped.get(), harness.next_processing_time())
 }
 
-/// Checks operators by rows that `row` makes at about a time, and `make` makes a batch of.
-fn check<B: Feed, O: Data + Debug, R: Clone>(
+/// Checks operators by rows that `row` makes at about a time, and `make` makes a batch of: as the module says, and [on disk](on_disk).
+fn check<B: Together, O: Data + Debug, R: Clone>(
+    name: &str,
+    template: OperatorHarness<B, O>,
+    row: impl Fn(&mut Random, i64) -> R,
+    make: impl Fn(R) -> (usize, B),
+) {
+    on_disk::check(name, &template, true, |random, now| make(row(random, now)));
+    check_in_memory(name, template, row, make);
+}
+
+/// The same for operators that have no keys, or whose results depend on the order of keys.
+fn check_in_memory<B: Feed, O: Data + Debug, R: Clone>(
     name: &str,
     mut template: OperatorHarness<B, O>,
     row: impl Fn(&mut Random, i64) -> R,

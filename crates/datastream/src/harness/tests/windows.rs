@@ -5,13 +5,14 @@ use std::time::Duration;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::{Random, check, only};
-use crate::OperatorHarness;
+use super::{Random, check, check_in_memory, on_disk, only};
 use crate::window::{
     ContinuousEventTimeTrigger, CountTrigger, EventTimeSessionWindows, EventTimeTrigger, GlobalWindows,
-    ProcessingTimeSessionWindows, PurgingTrigger, SlidingEventTimeWindows, TimeWindow, Trigger,
-    TumblingEventTimeWindows, TumblingProcessingTimeWindows, WindowAssigner,
+    ProcessWindowFunction, ProcessingTimeSessionWindows, PurgingTrigger, SlidingEventTimeWindows, TimeWindow,
+    Trigger, TumblingEventTimeWindows, TumblingProcessingTimeWindows, WindowAssigner, WindowContext,
+    WindowStates,
 };
+use crate::{Collector, OperatorHarness, Result};
 
 type Row = (String, i64);
 
@@ -59,7 +60,9 @@ fn general_windows_keep_contents_triggers_and_timers() {
     let sessions = sums(EventTimeSessionWindows::with_gap(ms(8)), EventTimeTrigger, 10);
     check("sessions", sessions, row, only);
     let trigger = ContinuousEventTimeTrigger::of(ms(7));
-    check("continuous", sums(SlidingEventTimeWindows::of(ms(40), ms(20)), trigger, 5), row, only);
+    let continuous = sums(SlidingEventTimeWindows::of(ms(40), ms(20)), trigger, 5);
+    on_disk::check("continuous", &continuous, false, |random, now| only(row(random, now)));
+    check_in_memory("continuous", continuous, row, only);
     let trigger = PurgingTrigger::of(CountTrigger::of(3));
     check("counted", sums(TumblingEventTimeWindows::of(ms(50)), trigger, 0), row, only);
 }
@@ -83,4 +86,42 @@ fn global_windows_keep_their_records() {
             .apply(|key, _, rows, out| out.collect((key.clone(), rows.to_vec())))
     });
     check("global", harness.expect("opens"), row, only);
+}
+
+/// Emits how often the window was emitted, and the sum of all that was of the key.
+#[derive(Clone)]
+struct Remembers;
+
+impl ProcessWindowFunction<String, TimeWindow, Row> for Remembers {
+    type Out = (String, u32, i64);
+
+    fn declare_state(&mut self, states: &mut WindowStates<'_, String, TimeWindow>) -> Result {
+        states.window_state::<u32>("times")?;
+        states.global_state::<i64>("sum")
+    }
+
+    fn process(
+        &mut self,
+        key: &String,
+        context: &mut WindowContext<'_, TimeWindow>,
+        rows: &[Row],
+        out: &mut Collector<Self::Out>,
+    ) -> Result {
+        let (times, sum) = (context.window_state::<u32>("times")?, context.global_state::<i64>("sum")?);
+        times.update(times.value().unwrap_or(0) + 1);
+        *sum.get_or_insert_with(|| 0) += rows.iter().map(|(_, n)| n).sum::<i64>();
+        out.collect((key.clone(), times.value().unwrap_or(0), sum.value().unwrap_or(0)));
+        Ok(())
+    }
+}
+
+#[test]
+fn functions_of_windows_keep_their_states() {
+    let harness = OperatorHarness::new(|rows| {
+        rows.key_by_ref(|(key, _): &Row| key.as_str())
+            .window(SlidingEventTimeWindows::of(ms(20), ms(10)))
+            .allowed_lateness(ms(15))
+            .process(Remembers)
+    });
+    check("with state", harness.expect("opens"), row, only);
 }

@@ -1,0 +1,273 @@
+//! Subtasks whose state has room for a few keys do as those that have all in memory.
+//!
+//! Both get the same seeded batches, are snapshotted, and go on at another parallelism. They have to emit the same, at the same event times in the same
+//! order, and their snapshots have to hold the same.
+
+use std::fmt::Debug;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use streamkeeper_dataflow::batch::{Either, Records};
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::time::Timestamp;
+
+use super::{BEHIND_MS, GENERATIONS, Random, STEP_MS, state};
+use crate::chain::Feed;
+use crate::harness::{HarnessOutput, HarnessSnapshot, OperatorHarness};
+use crate::state::{ListState, ValueState};
+use crate::window::{EventTimeSessionWindows, TumblingEventTimeWindows};
+use crate::{Collector, Data, KeyedContext, KeyedProcessFunction, OpenContext, Result, TimeDomain};
+
+const SEEDS: u64 = 4;
+
+/// Batches that can be one.
+pub(super) trait Together: Feed + Clone {
+    /// Adds the records of `other`, which is for the same input.
+    fn append(&mut self, other: Self);
+}
+
+impl<T: Data> Together for Records<T> {
+    fn append(&mut self, other: Self) {
+        self.values.extend(other.values);
+        self.timestamps.extend(other.timestamps);
+    }
+}
+
+impl<A: Data, B: Data> Together for Either<Records<A>, Records<B>> {
+    fn append(&mut self, other: Self) {
+        match (self, other) {
+            (Self::First(this), Self::First(other)) => this.append(other),
+            (Self::Second(this), Self::Second(other)) => this.append(other),
+            _ => panic!("they are for two inputs"),
+        }
+    }
+}
+
+/// The same operators without state, which may have so many bytes in memory.
+fn within<B: Feed, O: Data>(
+    of: &OperatorHarness<B, O>,
+    bytes: usize,
+    directory: &Path,
+) -> OperatorHarness<B, O> {
+    let mut template = of.subtask(0, 1).expect("opens");
+    template.context.memory = Arc::new(StateMemory::new(bytes, directory));
+    template
+}
+
+/// Whether the process has a file in a directory. They have no names there; where that cannot be seen, it is taken to be so.
+fn has_files(directory: &Path) -> bool {
+    let Ok(open) = std::fs::read_dir("/proc/self/fd") else { return true };
+    let directory = directory.canonicalize().expect("it is there");
+    open.flatten().any(|file| std::fs::read_link(file.path()).is_ok_and(|path| path.starts_with(&directory)))
+}
+
+/// What came out, in no order; its event times and the watermarks, in theirs; and how many records were late.
+fn output<B: Feed, O: Data + Debug>(
+    harness: &mut OperatorHarness<B, O>,
+    is_in_order: bool,
+) -> (Vec<String>, Vec<Option<Timestamp>>, u64) {
+    let out = harness.take_output();
+    let mut texts: Vec<String> = out.iter().map(|out| format!("{out:?}")).collect();
+    texts.sort();
+    let times = out.into_iter().map(|out| HarnessOutput::into_record(out).map(|(_, time)| time));
+    (texts, times.filter(|_| is_in_order).collect(), harness.context.metrics.num_late_records_dropped.get())
+}
+
+/// Checks operators by batches of one record, which `next` makes at about a time for one of the inputs. `is_in_order`: what timers of one time
+/// emit has one event time, so that the order of keys does not show.
+pub(super) fn check<B: Together, O: Data + Debug>(
+    name: &str,
+    of: &OperatorHarness<B, O>,
+    is_in_order: bool,
+    next: impl Fn(&mut Random, i64) -> (usize, B),
+) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut was_on_disk = false;
+    for seed in 1..=SEEDS {
+        let (what, random) = (format!("{name} on disk, seed {seed}"), &mut Random(seed));
+        let budget = if seed % 2 == 0 { 1 } else { 600 };
+        let mut templates = [budget, usize::MAX].map(|bytes| within(of, bytes, directory.path()));
+        let mut both = templates.each_ref().map(|template| vec![template.subtask(0, 1).expect("opens")]);
+        let compare = |[tight, free]: &mut [Vec<OperatorHarness<B, O>>; 2]| {
+            tight.iter_mut().zip(free).for_each(|(tight, free)| {
+                assert_eq!(output(tight, is_in_order), output(free, is_in_order), "{what}")
+            });
+        };
+        let mut now = of.processing_time();
+        for _ in 0..GENERATIONS {
+            for _ in 0..6 {
+                for _ in 0..random.below(12) {
+                    let records: Vec<(usize, B)> = (0..=random.below(4)).map(|_| next(random, now)).collect();
+                    both.iter_mut().flatten().for_each(|task| push(task, &records));
+                    compare(&mut both);
+                }
+                was_on_disk = was_on_disk || has_files(directory.path());
+                now += STEP_MS;
+                for task in both.iter_mut().flatten().chain(&mut templates) {
+                    task.watermark(now - BEHIND_MS)
+                        .and_then(|()| task.set_processing_time(now))
+                        .expect("advances");
+                }
+                compare(&mut both);
+            }
+            let snapshots = both.each_mut().map(|tasks| {
+                HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("is captured")))
+            });
+            // Frames are cut otherwise where keys are on disk.
+            let [tight, free] = snapshots.each_ref().map(|snapshot| {
+                state(
+                    &templates[1].restore(snapshot, 0, 1).and_then(|mut all| all.snapshot()).expect("opens"),
+                )
+            });
+            assert_eq!(tight, free, "{what}: what the snapshot holds");
+            let (parallelism, keeps) = (1 + random.below(2) as usize, random.below(3) > 0);
+            for ((tasks, snapshot), template) in both.iter_mut().zip(&snapshots).zip(&templates) {
+                tasks.truncate(if keeps { parallelism } else { 0 });
+                for subtask in 0..parallelism {
+                    match tasks.get_mut(subtask) {
+                        Some(task) => task.reassign(snapshot, subtask, parallelism).expect("goes on"),
+                        None => tasks.push(template.restore(snapshot, subtask, parallelism).expect("opens")),
+                    }
+                }
+            }
+        }
+        both.iter_mut().flatten().for_each(|task| task.finish().expect("ends"));
+        compare(&mut both);
+    }
+    assert!(was_on_disk, "{name}: nothing has left memory");
+}
+
+/// Gives a subtask the records that are its own, in as few batches as their inputs allow.
+fn push<B: Together, O: Data>(task: &mut OperatorHarness<B, O>, records: &[(usize, B)]) {
+    let own: Vec<_> = records.iter().filter(|(_, record)| task.routes(record).expect("has a key")).collect();
+    for of_input in own.chunk_by(|a, b| a.0 == b.0) {
+        let (input, mut batch) = of_input[0].clone();
+        of_input[1..].iter().for_each(|(_, record)| batch.append(record.clone()));
+        task.batch(input, batch).expect("takes it");
+    }
+}
+
+const KEYS: u64 = 4_000;
+const BUDGET: usize = 200_000;
+
+type Note = (u64, String);
+
+/// Gives two notes of 200 bytes for each key to operators that may have [`BUDGET`], restores them in between, and ends the input. The answer is what
+/// they emit, and the most memory that they have asked for.
+fn many_keys<O: Data>(
+    of: &OperatorHarness<Records<Note>, O>,
+    directory: &Path,
+) -> (Vec<(O, Timestamp)>, usize) {
+    let template = within(of, BUDGET, directory);
+    let (mut task, mut out, mut most) = (template.subtask(0, 1).expect("opens"), Vec::new(), 0);
+    for round in 0..2 {
+        for first in (0..KEYS).step_by(50) {
+            let note = |key: u64| ((key, "x".repeat(200)), (key * 7 % 1000) as i64 + round);
+            task.push_all((first..first + 50).map(note)).expect("takes them");
+            most = most.max(template.context.memory.used());
+        }
+        out.extend(task.take_records());
+        let snapshot = task.snapshot().expect("is captured");
+        drop(task);
+        task = template.restore(&snapshot, 0, 1).expect("opens");
+        most = most.max(template.context.memory.used());
+    }
+    task.finish().expect("ends");
+    out.extend(task.take_records());
+    (out, most.max(template.context.memory.used()))
+}
+
+/// Keeps notes until the time of a key's last.
+#[derive(Clone)]
+struct Notes;
+
+impl KeyedProcessFunction<u64, Note> for Notes {
+    type Out = (u64, usize);
+    type State = (ListState<String>, ValueState<Timestamp>);
+
+    fn open(&mut self, context: &mut OpenContext<'_, u64>) -> Result<Self::State> {
+        Ok((context.list_state("notes")?, context.value_state("timer")?))
+    }
+
+    fn process_element(
+        &mut self,
+        (_, note): Note,
+        (notes, timer): &mut Self::State,
+        context: &mut KeyedContext<'_, u64>,
+        _: &mut Collector<Self::Out>,
+    ) -> Result {
+        notes.add(note);
+        timer.take().into_iter().for_each(|before| context.delete_event_time_timer(before));
+        let time = context.timestamp().unwrap_or_default();
+        context.register_event_time_timer(time);
+        timer.update(time);
+        Ok(())
+    }
+
+    fn on_timer(
+        &mut self,
+        _: Timestamp,
+        _: TimeDomain,
+        (notes, _): &mut Self::State,
+        context: &mut KeyedContext<'_, u64>,
+        out: &mut Collector<Self::Out>,
+    ) -> Result {
+        out.collect((*context.current_key(), notes.take().concat().len()));
+        Ok(())
+    }
+}
+
+fn joined((key, a): Note, (_, b): Note) -> Note {
+    (key, a + &b)
+}
+
+/// Each key is there once with both its notes.
+fn assert_whole(name: &str, out: &[((u64, usize), Timestamp)]) {
+    let mut keys: Vec<(u64, usize)> = out.iter().map(|(of_key, _)| *of_key).collect();
+    keys.sort_unstable();
+    assert!(keys.into_iter().eq((0..KEYS).map(|key| (key, 400))), "{name}");
+}
+
+#[test]
+fn state_of_eight_times_the_memory_is_whole_and_its_timers_fire_in_order() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (key, size) = (|(key, _): &Note| *key, |(key, note): Note| (key, note.len()));
+    let second = Duration::from_secs(1);
+    let harnesses = [
+        ("process", OperatorHarness::new(|notes| notes.key_by(key).process(Notes))),
+        (
+            "tumbling",
+            OperatorHarness::new(|notes| {
+                notes.key_by(key).window(TumblingEventTimeWindows::of(2 * second)).reduce(joined).map(size)
+            }),
+        ),
+        (
+            "sessions",
+            OperatorHarness::new(|notes| {
+                notes.key_by(key).window(EventTimeSessionWindows::with_gap(second)).reduce(joined).map(size)
+            }),
+        ),
+        (
+            "reduce",
+            OperatorHarness::new(|notes| {
+                notes.key_by(key).reduce(joined).map(size).filter(|(_, size)| *size > 200)
+            }),
+        ),
+    ];
+    for (name, harness) in harnesses {
+        let (out, most) = many_keys(&harness.expect("opens"), directory.path());
+        assert_whole(name, &out);
+        assert!(name == "reduce" || out.is_sorted_by_key(|(_, time)| *time), "{name}");
+        // A frame of the checkpoint comes in at once.
+        assert!(most < 3 * BUDGET, "{name} has needed {most} bytes");
+    }
+}
+
+#[test]
+fn keys_stay_in_memory_while_the_disk_does_not_take_them() {
+    let harness = OperatorHarness::new(|notes| notes.key_by(|(key, _): &Note| *key).process(Notes));
+    let (out, most) = many_keys(&harness.expect("opens"), Path::new("/nowhere/at/all"));
+    assert_whole("process", &out);
+    assert!(most > 8 * BUDGET, "what they take is counted: {most} bytes");
+}

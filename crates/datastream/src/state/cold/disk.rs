@@ -1,0 +1,248 @@
+//! The entries of keys that have left memory.
+//!
+//! A row is the time at which it is forgotten (`i64`), the number of its state (`u32`), and an entry. Invariant: an entry has the bytes that it has in
+//! a checkpoint, so that one is written without making values of them.
+
+use std::ops::Range;
+use std::path::Path;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::spill::{Snapshot, Spilled, key_group_of};
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::Choice;
+use super::due::{Due, Entry};
+use crate::state::TimeDomain;
+use crate::state::frames::Frames;
+
+/// State by key, whose keys can leave memory and come back. It consists of states, each with a number.
+pub(crate) trait Hot {
+    /// Gives the entries and the timers of the keys that leave. They stay for now.
+    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()>;
+
+    /// Keeps the keys whose hash `keep` holds for, and gives back the memory of the others.
+    fn retain(&mut self, keep: &dyn Fn(u64) -> bool);
+
+    /// Takes back an entry.
+    fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<()>;
+}
+
+/// What is kept of the keys that leave.
+#[derive(Default)]
+pub(crate) struct Leaving {
+    bytes: Vec<u8>,
+    rows: Vec<(u64, Range<usize>)>,
+    due: [Vec<Entry>; 2],
+}
+
+impl Leaving {
+    /// Adds an entry of a state, which nobody needs from `end` on, for the key of a place.
+    pub(crate) fn push(
+        &mut self,
+        place: u64,
+        (state, end): (usize, Timestamp),
+        entry: &impl Serialize,
+    ) -> OperatorResult<()> {
+        let (start, mut bytes) = (self.bytes.len(), std::mem::take(&mut self.bytes));
+        bytes.extend_from_slice(&end.to_le_bytes());
+        bytes.extend_from_slice(&(state as u32).to_le_bytes());
+        self.bytes = postcard::to_extend(entry, bytes).map_err(|e| {
+            OperatorError::recoverable(format!("state that has no room in memory cannot be encoded: {e}"))
+        })?;
+        self.rows.push((place, start..self.bytes.len()));
+        Ok(())
+    }
+
+    /// The key of a place has a timer.
+    pub(crate) fn due(&mut self, place: u64, domain: TimeDomain, time: Timestamp) {
+        self.due[domain as usize].push((time, place));
+    }
+}
+
+/// The number of a row's state, and its entry.
+pub(crate) fn entry_of(row: &[u8]) -> OperatorResult<(usize, &[u8])> {
+    let parts = row.get(size_of::<Timestamp>()..).and_then(<[u8]>::split_first_chunk);
+    let (state, entry) =
+        parts.ok_or_else(|| OperatorError::recoverable("a row of state on disk is too short"))?;
+    Ok((u32::from_le_bytes(*state) as usize, entry))
+}
+
+/// The value with which an entry begins, and the rest of it.
+pub(crate) fn decode<T: DeserializeOwned>(entry: &[u8]) -> OperatorResult<(T, &[u8])> {
+    postcard::take_from_bytes(entry).map_err(|e| {
+        OperatorError::fatal(format!(
+            "state that had no room in memory cannot be read as `{}`: {e}. Its type has to read all that it writes, which it does not with \
+             #[serde(skip_serializing_if)]",
+            std::any::type_name::<T>()
+        ))
+    })
+}
+
+/// An entry without what has expired of it; `None`: all has.
+pub(crate) type Unexpired = Box<dyn Fn(&[u8]) -> OperatorResult<Option<Vec<u8>>> + Send>;
+
+/// How a checkpoint has the entries of a state.
+pub(crate) struct Saved {
+    pub(crate) frames: Frames,
+    /// Where they have a time to live.
+    pub(crate) unexpired: Option<Unexpired>,
+}
+
+impl From<Frames> for Saved {
+    fn from(frames: Frames) -> Self {
+        Self { frames, unexpired: None }
+    }
+}
+
+/// Keys on disk.
+pub(crate) struct Disk {
+    rows: Spilled,
+    /// By clock.
+    due: [Due; 2],
+}
+
+impl Disk {
+    pub(super) fn new(directory: &Path) -> Self {
+        Self { rows: Spilled::new(directory, true), due: [(), ()].map(|()| Due::new(directory)) }
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Memory for finding the keys, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.rows.bytes() + self.due.iter().map(Due::bytes).sum::<usize>()
+    }
+
+    /// Takes the keys that were chosen. False: they stay in memory, and it was said why. The store has so many `disks`.
+    pub(crate) fn put_away(
+        &mut self,
+        hot: &mut dyn Hot,
+        choice: &Choice,
+        disks: usize,
+    ) -> OperatorResult<bool> {
+        let added = self.add(hot, choice, choice.memory / disks);
+        self.due.iter_mut().try_for_each(Due::settle)?;
+        match added {
+            Ok(()) => hot.retain(&|hash| choice.leaves(hash).is_none()),
+            // There may be room in memory still.
+            Err(error) if error.is_recoverable() => {
+                notice::warn(format_args!("{error}. It stays in memory until the disk takes it"));
+                return Ok(false);
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
+
+    fn add(&mut self, hot: &dyn Hot, choice: &Choice, memory: usize) -> OperatorResult<()> {
+        let mut leaving = Leaving::default();
+        hot.write(choice, &mut leaving)?;
+        let Leaving { bytes, mut rows, due } = leaving;
+        for (all, mut entries) in self.due.iter_mut().zip(due) {
+            // A key's other timers come back with its first.
+            entries.sort_unstable_by_key(|(time, place)| (*place, *time));
+            entries.dedup_by_key(|(_, place)| *place);
+            all.add(entries)?;
+        }
+        if rows.is_empty() {
+            return Ok(());
+        }
+        rows.sort_unstable_by_key(|(place, _)| *place);
+        self.rows.add(memory, rows.len() as u64, 0, |out| {
+            rows.iter().try_for_each(|(place, row)| out.push(*place, &bytes[row.clone()]))
+        })
+    }
+
+    /// Brings back the keys of some places.
+    pub(crate) fn fetch(&mut self, hot: &mut dyn Hot, mut places: Vec<u64>) -> OperatorResult<()> {
+        if self.is_empty() || places.is_empty() {
+            return Ok(());
+        }
+        places.sort_unstable();
+        places.dedup();
+        let mut read = Ok(());
+        self.rows.take(&places, |row| {
+            if read.is_ok() {
+                read = entry_of(row).and_then(|(state, entry)| hot.read(state, entry));
+            }
+        })?;
+        read
+    }
+
+    /// Brings back the next few keys, whichever they are.
+    pub(crate) fn fetch_first(&mut self, hot: &mut dyn Hot) -> OperatorResult<()> {
+        let mut read = Ok(());
+        self.rows.take_before(u64::MAX, |row| {
+            if read.is_ok() {
+                read = entry_of(row).and_then(|(state, entry)| hot.read(state, entry));
+            }
+        })?;
+        read
+    }
+
+    /// No timer of a clock is due before this, of the keys that are here.
+    #[inline]
+    pub(crate) fn next_due(&self, domain: TimeDomain) -> Option<Timestamp> {
+        self.due[domain as usize].next()
+    }
+
+    /// Of how many keys it is known that a timer is due by `now`.
+    pub(super) fn count_due(&self, domain: TimeDomain, now: Timestamp) -> usize {
+        self.due[domain as usize].count(now)
+    }
+
+    /// Brings back the first `keys` of which a timer is due by `now`.
+    pub(super) fn wake(
+        &mut self,
+        hot: &mut dyn Hot,
+        domain: TimeDomain,
+        now: Timestamp,
+        keys: usize,
+    ) -> OperatorResult<()> {
+        let places = self.due[domain as usize].take(now, keys)?;
+        self.fetch(hot, places)
+    }
+
+    /// Keeps the keys of some key groups.
+    pub(crate) fn retain(&mut self, key_groups: &Range<u16>) -> OperatorResult<()> {
+        self.rows.retain(key_groups)
+    }
+
+    /// Forgets what nobody needs any more, where that takes no time.
+    pub(crate) fn expire(&mut self, now: Timestamp) {
+        self.rows.expire(now);
+    }
+
+    /// The rows as they are now: see [`entry_of`].
+    pub(crate) fn rows(&self) -> Snapshot {
+        self.rows.snapshot(None)
+    }
+
+    /// Captures the entries for a checkpoint, which has the states by their numbers as `states` say.
+    pub(crate) fn capture(&self, mut states: Vec<Saved>) -> SnapshotFn {
+        let rows = self.rows();
+        Box::new(move |writer| {
+            if rows.is_empty() || !writer.takes_keyed() {
+                return Ok(());
+            }
+            rows.read(|place, row| {
+                let (state, entry) = entry_of(row)?;
+                let unknown = || OperatorError::recoverable("a row on disk is of no state that there is");
+                let Saved { frames, unexpired } = states.get_mut(state).ok_or_else(unknown)?;
+                match unexpired.as_ref().map(|unexpired| unexpired(entry)).transpose()? {
+                    None => frames.push_bytes(writer, key_group_of(place), entry),
+                    Some(Some(entry)) => frames.push_bytes(writer, key_group_of(place), &entry),
+                    Some(None) => Ok(()),
+                }
+            })?;
+            states.into_iter().try_for_each(|state| state.frames.finish(writer))
+        })
+    }
+}

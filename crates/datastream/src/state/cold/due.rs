@@ -1,0 +1,127 @@
+//! When timers are due of keys that are on disk.
+//!
+//! Invariants: each key on disk that has timers has an entry for the first of them; there may be older entries, by which it comes back too early.
+//! The earliest entries are in memory, and once it has [settled](Due::settle) there are some there if there are any at all.
+
+use std::collections::VecDeque;
+use std::path::Path;
+
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::Spilled;
+use streamkeeper_dataflow::time::Timestamp;
+
+/// Entries that are added make those in memory no more than this.
+const MOST_IN_MEMORY: usize = 1 << 16;
+
+/// A time, and the place of a key.
+pub(super) type Entry = (Timestamp, u64);
+
+/// The places of keys, in the order of time.
+pub(super) struct Due {
+    first: VecDeque<Entry>,
+    rest: Spilled,
+}
+
+/// Numbers in the order of time, all of them before the greatest that there is.
+fn number(time: Timestamp) -> u64 {
+    (time.cast_unsigned() ^ 1 << 63).saturating_sub(1)
+}
+
+impl Due {
+    pub(super) fn new(directory: &Path) -> Self {
+        Self { first: VecDeque::new(), rest: Spilled::new(directory, false) }
+    }
+
+    /// What it takes in memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.first.capacity() * size_of::<Entry>() + self.rest.bytes()
+    }
+
+    #[inline]
+    pub(super) fn next(&self) -> Option<Timestamp> {
+        self.first.front().map(|(time, _)| *time)
+    }
+
+    /// Adds entries; none of them, if the disk does not take them.
+    pub(super) fn add(&mut self, entries: Vec<Entry>) -> OperatorResult<()> {
+        let last = self.first.back().map_or(Timestamp::MIN, |(time, _)| *time);
+        let (mut early, mut later): (Vec<_>, Vec<_>) =
+            entries.into_iter().partition(|(time, _)| *time < last);
+        let all_go = !early.is_empty() && self.first.len() + early.len() > MOST_IN_MEMORY;
+        if all_go {
+            later.extend(early.drain(..).chain(self.first.iter().copied()));
+        }
+        if !later.is_empty() {
+            later.sort_unstable();
+            self.rest.add(0, later.len() as u64, 0, |out| {
+                later.iter().try_for_each(|(time, place)| {
+                    out.push(number(*time), [time.to_le_bytes(), place.to_le_bytes()].as_flattened())
+                })
+            })?;
+        }
+        if all_go {
+            self.first.clear();
+        } else if !early.is_empty() {
+            self.first.extend(early);
+            self.first.make_contiguous().sort();
+        }
+        Ok(())
+    }
+
+    /// Reads the earliest entries, if there are none in memory.
+    pub(super) fn settle(&mut self) -> OperatorResult<()> {
+        while self.first.is_empty() && !self.rest.is_empty() {
+            let mut read = Vec::new();
+            let is_all = self.rest.take_before(u64::MAX, |row| {
+                if let [time, place] = row.as_chunks().0 {
+                    read.push((Timestamp::from_le_bytes(*time), u64::from_le_bytes(*place)));
+                }
+            })?;
+            read.sort_unstable();
+            self.first = read.into();
+            if is_all {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// How many of the entries in memory are due by `now`.
+    pub(super) fn count(&self, now: Timestamp) -> usize {
+        self.first.partition_point(|(time, _)| *time <= now)
+    }
+
+    /// The first places of which something is due by `now`.
+    pub(super) fn take(&mut self, now: Timestamp, most: usize) -> OperatorResult<Vec<u64>> {
+        let places = self.first.drain(..self.count(now).min(most)).map(|(_, place)| place).collect();
+        self.settle()?;
+        Ok(places)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn places_come_in_the_order_of_time_however_they_were_added() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut due = Due::new(directory.path());
+        let mut all = vec![(Timestamp::MAX, 1), (Timestamp::MIN, 2)];
+        // Each is before all that there are, and the second has no room in memory.
+        let rounds = [all.clone(), (0..70_000).map(|n| (n, n as u64 + 10)).collect(), vec![(-5, 3)]];
+        all.extend(rounds[1..].concat());
+        for entries in rounds {
+            due.add(entries).and_then(|()| due.settle()).expect("there is room");
+            assert!(due.first.len() <= MOST_IN_MEMORY);
+        }
+        all.sort_unstable();
+        let mut places = Vec::new();
+        for now in [-6, 50_000, Timestamp::MAX] {
+            while due.next().is_some_and(|next| next <= now) {
+                places.extend(due.take(now, 1000).expect("it is read"));
+            }
+            assert!(places.iter().eq(all.iter().filter(|(time, _)| *time <= now).map(|(_, place)| place)));
+        }
+    }
+}

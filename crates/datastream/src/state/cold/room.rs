@@ -1,0 +1,288 @@
+//! Whether there is room in memory for a batch, and which keys leave if there is not: half of them, first those that were not used of late.
+//!
+//! Invariant: the keys of the batch at hand stay.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use foldhash::HashSet;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::key_group::hash_i64;
+use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::spill::place;
+
+use super::{Disk, KEYS_AT_ONCE, Sample};
+
+/// Keys that could not be put away stay in memory, and are put away no sooner than after this.
+const PAUSE: Duration = Duration::from_secs(60);
+
+/// If there was little to put away, the next try comes after so many times what this one took.
+const REST: u32 = 8;
+
+/// What values have on the heap is looked at again after so many records, or as many as there are keys.
+const MEASURE_AFTER: usize = 4096;
+
+/// State by key, as far as it is in memory.
+pub(crate) trait Measured {
+    /// How many keys there are.
+    fn keys(&self) -> usize;
+
+    /// What the tables take once so many keys were added, in bytes.
+    fn bytes(&self, more: usize) -> usize;
+
+    /// What keys and values have on the heap, by a sample of them.
+    fn heap_bytes(&self, sample: Sample) -> usize;
+}
+
+/// The keys of a batch.
+pub(crate) struct Wanted {
+    max_parallelism: u16,
+    records: usize,
+    places: Vec<u64>,
+    missing: Vec<u64>,
+}
+
+impl Wanted {
+    /// A key with this hash is needed, which is in memory or not.
+    #[inline]
+    pub(crate) fn push(&mut self, hash: u64, is_in_memory: bool) {
+        let place = place(hash, self.max_parallelism);
+        self.places.push(place);
+        if !is_in_memory {
+            self.missing.push(place);
+        }
+    }
+
+    /// The places of the keys that are not in memory.
+    pub(crate) fn into_missing(self) -> Vec<u64> {
+        self.missing
+    }
+}
+
+/// The places that were used since keys left last: a bit for each, which a few others share.
+#[derive(Default)]
+struct Recent {
+    words: Vec<u64>,
+    count: usize,
+}
+
+impl Recent {
+    fn for_keys(keys: usize) -> Self {
+        Self { words: vec![0; keys.div_ceil(8).next_power_of_two()], count: 0 }
+    }
+
+    fn at(&self, place: u64) -> (usize, u64) {
+        ((place >> 6) as usize & self.words.len().wrapping_sub(1), 1 << (place & 63))
+    }
+
+    fn add(&mut self, place: u64) {
+        let (word, bit) = self.at(place);
+        if let Some(word) = self.words.get_mut(word) {
+            self.count += usize::from(*word & bit == 0);
+            *word |= bit;
+        }
+    }
+
+    fn has(&self, place: u64) -> bool {
+        let (word, bit) = self.at(place);
+        self.words.get(word).is_some_and(|word| word & bit != 0)
+    }
+}
+
+/// Which keys leave.
+pub(crate) struct Choice {
+    max_parallelism: u16,
+    wanted: HashSet<u64>,
+    recent: Recent,
+    /// How many of 2^32 keys stay: of those that were not used of late, and of the others.
+    stay: [u64; 2],
+    round: u64,
+    /// The store's part of the memory.
+    pub(super) memory: usize,
+    directory: PathBuf,
+}
+
+impl Choice {
+    /// A place for the keys that leave.
+    pub(crate) fn disk(&self) -> Disk {
+        Disk::new(&self.directory)
+    }
+
+    /// The place of a key with this hash, if it leaves. Keys of one place leave together.
+    pub(crate) fn leaves(&self, hash: u64) -> Option<u64> {
+        let place = place(hash, self.max_parallelism);
+        let lot = hash_i64(place.wrapping_add(self.round).cast_signed()) >> 32;
+        (lot >= self.stay[usize::from(self.recent.has(place))] && !self.wanted.contains(&place))
+            .then_some(place)
+    }
+}
+
+/// The share that a store has of the memory.
+pub(crate) struct Room {
+    share: MemoryShare,
+    max_parallelism: u16,
+    recent: Recent,
+    /// What a key and its values had on the heap when that was looked at last, and how many records have come since.
+    heap_per_key: usize,
+    unmeasured: usize,
+    /// How often it was looked at, or keys were chosen: no two times are alike.
+    round: u64,
+    /// Memory for finding the keys that are on disk.
+    for_disk: usize,
+    is_too_large: bool,
+    /// No keys leave before: the disk may have room again by then, or more keys may be free to go.
+    rests_until: Option<Instant>,
+}
+
+impl Room {
+    pub(crate) fn new(context: &OperatorContext) -> Self {
+        Self {
+            share: MemoryShare::new(context.memory.clone()),
+            max_parallelism: context.max_parallelism,
+            recent: Recent::default(),
+            heap_per_key: 0,
+            unmeasured: 0,
+            round: 0,
+            for_disk: 0,
+            is_too_large: false,
+            rests_until: None,
+        }
+    }
+
+    /// For the keys of so many records.
+    pub(crate) fn wanted(&self, records: usize) -> Wanted {
+        Wanted { max_parallelism: self.max_parallelism, records, places: Vec::new(), missing: Vec::new() }
+    }
+
+    /// So many keys that they take a small part of the memory.
+    pub(super) fn keys_at_once(&self) -> usize {
+        (self.share.part() / 8 / self.heap_per_key.max(64)).clamp(4, KEYS_AT_ONCE)
+    }
+
+    /// Counts what `hot` needs with so many `records` more, beside what is needed `for_disk`. True: it matters which keys are used.
+    pub(crate) fn is_tight(&mut self, hot: &dyn Measured, for_disk: usize, records: usize) -> bool {
+        if self.share.memory().limit() == usize::MAX {
+            return false;
+        }
+        let keys = hot.keys();
+        if keys > 0 && self.unmeasured >= keys.min(MEASURE_AFTER) {
+            self.round += 1;
+            (self.heap_per_key, self.unmeasured) = (hot.heap_bytes(Sample(self.round)) / keys, 0);
+        }
+        self.unmeasured += records;
+        self.for_disk = for_disk;
+        let needs = self.needs(hot, records);
+        self.is_too_large = self.share.is_too_large(needs);
+        let memory = self.share.memory();
+        self.is_too_large || (memory.used() > memory.limit() / 2 && needs > self.share.part() / 2)
+    }
+
+    /// With room for the copy that a checkpoint takes of what is in memory.
+    fn needs(&self, hot: &dyn Measured, more: usize) -> usize {
+        let heap = self.heap_per_key * hot.keys();
+        let own = self.for_disk + self.recent.words.len() * size_of::<u64>();
+        hot.bytes(more) + heap + (hot.bytes(0) + heap) / 2 + own
+    }
+
+    /// Has keys leave, if there was no room when [`Room::is_tight`] counted. `put_away` says whether the disk has taken them.
+    pub(crate) fn make<H: Measured>(
+        &mut self,
+        hot: &mut H,
+        wanted: &Wanted,
+        put_away: impl FnOnce(&mut H, &Choice) -> OperatorResult<bool>,
+    ) -> OperatorResult<()> {
+        let Some(choice) = self.choose(hot, wanted) else { return Ok(()) };
+        let (begun, keys) = (Instant::now(), hot.keys());
+        let is_done = put_away(hot, &choice)?;
+        let has_left = keys.saturating_sub(hot.keys());
+        self.is_too_large = self.share.is_too_large(self.needs(hot, wanted.records));
+        if !is_done {
+            self.rests_until = Some(Instant::now() + PAUSE);
+        } else if self.is_too_large && has_left <= keys / 8 {
+            self.rests_until = Some(Instant::now() + REST * begun.elapsed());
+        }
+        Ok(())
+    }
+
+    fn choose(&mut self, hot: &dyn Measured, wanted: &Wanted) -> Option<Choice> {
+        let keys = hot.keys();
+        if self.recent.words.len() * 16 <= keys {
+            self.recent = Recent::for_keys(2 * keys);
+        }
+        wanted.places.iter().for_each(|place| self.recent.add(*place));
+        // Most of it may be what finds the keys that have left.
+        let is_little = self.needs(hot, wanted.records) - self.for_disk <= self.share.part() / 4;
+        let rests = || self.rests_until.is_some_and(|until| Instant::now() < until);
+        if !self.is_too_large || is_little || keys <= 2 * wanted.records || rests() {
+            return None;
+        }
+        if self.for_disk == 0 {
+            self.tell_of_disk();
+        }
+        let recent = std::mem::replace(&mut self.recent, Recent::for_keys(keys));
+        let (half, used) = (keys / 2, recent.count.min(keys));
+        let part = |some: usize, all: usize| ((some as u64) << 32) / all.max(1) as u64;
+        self.round += 1;
+        Some(Choice {
+            max_parallelism: self.max_parallelism,
+            wanted: wanted.places.iter().copied().collect(),
+            recent,
+            stay: [part(half.saturating_sub(used), keys - used), part(half, used)],
+            round: self.round,
+            memory: self.share.part(),
+            directory: self.share.memory().directory().to_owned(),
+        })
+    }
+
+    fn tell_of_disk(&self) {
+        let memory = self.share.memory();
+        let (limit, directory) = (memory.limit() >> 20, memory.directory().display());
+        notice::warn(format_args!(
+            "state has no room in {limit} MiB: keys that were not used for long go to {directory}, and come back more slowly. Raise \
+             taskmanager.memory.managed.size, or set state.backend.type to hashmap, if there is more memory"
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use streamkeeper_dataflow::spill::memory::StateMemory;
+
+    use super::*;
+
+    struct Keys(usize);
+
+    impl Measured for Keys {
+        fn keys(&self) -> usize {
+            self.0
+        }
+
+        fn bytes(&self, more: usize) -> usize {
+            (self.0 + more) * 100
+        }
+
+        fn heap_bytes(&self, _: Sample) -> usize {
+            0
+        }
+    }
+
+    #[test]
+    fn half_of_the_keys_leave_and_none_that_was_used_of_late() {
+        let memory = Arc::new(StateMemory::new(1_600_000, "/nowhere"));
+        let mut room = Room::new(&OperatorContext { memory, ..OperatorContext::detached("op", 0, 1) });
+        let mut batch = |keys: usize, used: std::ops::Range<i64>| {
+            assert!(room.is_tight(&Keys(keys), 0, 100));
+            let mut wanted = room.wanted(100);
+            used.for_each(|key| wanted.push(hash_i64(key), true));
+            room.choose(&Keys(keys), &wanted)
+        };
+        assert!(batch(10_000, 0..100).is_none(), "there is room");
+        let choice = batch(11_000, 100..200).expect("there is none");
+        let leaving: Vec<i64> = (0..11_000).filter(|key| choice.leaves(hash_i64(*key)).is_some()).collect();
+        assert!((5_000..6_000).contains(&leaving.len()) && leaving[0] >= 200, "{}", leaving.len());
+    }
+}

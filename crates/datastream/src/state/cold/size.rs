@@ -1,0 +1,255 @@
+//! How much memory the values of a program take: estimated by what they serialise, since that is all that is known of their types.
+//!
+//! Invariant: it takes little time however large a value is. Of a collection the first elements stand for all, and so do a few keys for the others.
+
+use std::fmt::Display;
+
+use serde::ser::{self, Serialize};
+use streamkeeper_dataflow::key_group::hash_i64;
+
+/// So many elements of a collection are looked at, and so many keys.
+const ELEMENTS: usize = 4;
+const KEYS: usize = 256;
+
+/// Collections within collections are looked into down to here.
+const DEPTH: u32 = 6;
+
+/// What an allocator adds to each piece of memory.
+const OVERHEAD: usize = 16;
+
+/// Says which keys are looked at.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sample(pub(super) u64);
+
+impl Sample {
+    /// About the sum of `bytes` over `0..len`.
+    pub(crate) fn sum(self, len: usize, bytes: impl Fn(usize) -> usize) -> usize {
+        let step = len.div_ceil(KEYS).max(1);
+        let first = hash_i64(self.0.cast_signed()) as usize % step;
+        (first..len).step_by(step).map(bytes).sum::<usize>() * step
+    }
+}
+
+/// About what a value has on the heap, beside its own size.
+pub(crate) fn heap_bytes<T: Serialize>(value: &T) -> usize {
+    if std::mem::needs_drop::<T>() { within(value, 0) } else { 0 }
+}
+
+fn within<T: Serialize + ?Sized>(value: &T, depth: u32) -> usize {
+    let mut counter = Counter { bytes: 0, depth };
+    // Of a value that cannot be written as much counts as was seen.
+    let _ = value.serialize(&mut counter);
+    counter.bytes
+}
+
+struct Counter {
+    bytes: usize,
+    depth: u32,
+}
+
+type Counted<T = ()> = Result<T, std::fmt::Error>;
+
+impl Counter {
+    fn piece(&mut self, bytes: usize) -> Counted {
+        self.bytes += if bytes == 0 { 0 } else { bytes + OVERHEAD };
+        Ok(())
+    }
+
+    /// An element of a collection. That has room for half as many more, as one has that grows.
+    fn element<T: Serialize + ?Sized>(&self, size: usize, value: &T) -> usize {
+        size * 3 / 2 + if self.depth < DEPTH { within(value, self.depth + 1) } else { 0 }
+    }
+
+    fn collection<I: Iterator>(&mut self, elements: I, bytes: impl Fn(&Self, I::Item) -> usize) -> Counted {
+        let len = elements.size_hint().0;
+        let first = elements.take(if len == 0 { usize::MAX } else { ELEMENTS });
+        let (seen, sum) = first.fold((0, 0), |(seen, sum), element| (seen + 1, sum + bytes(self, element)));
+        self.piece(sum * len.max(seen) / seen.max(1))
+    }
+}
+
+/// About the size of what a reference is to: collections hand out references, and serde's traits do not look behind them.
+fn inline_bytes<T: Serialize + ?Sized>(value: &T) -> usize {
+    let mut counter = Counter { bytes: 0, depth: INLINE };
+    let _ = value.serialize(&mut counter);
+    counter.bytes
+}
+
+/// The depth of a counter that counts what is in a value itself, not on the heap.
+const INLINE: u32 = u32::MAX;
+
+/// A `String`, a `Vec`.
+const HANDLE: usize = 3 * size_of::<usize>();
+
+macro_rules! plain {
+    ($($method:ident: $t:ty),*) => {$(
+        fn $method(self, _: $t) -> Counted {
+            self.bytes += if self.depth == INLINE { size_of::<$t>() } else { 0 };
+            Ok(())
+        }
+    )*};
+}
+
+macro_rules! compound {
+    ($($method:ident($($t:ty),*) -> $with:ident),*) => {$(
+        type $with = Self;
+
+        fn $method(self, $(_: $t),*) -> Counted<Self> {
+            Ok(self)
+        }
+    )*};
+}
+
+impl ser::Serializer for &mut Counter {
+    type Ok = ();
+    type Error = std::fmt::Error;
+
+    plain!(serialize_bool: bool, serialize_char: char, serialize_f32: f32, serialize_f64: f64);
+    plain!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128);
+    plain!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128);
+    compound!(
+        serialize_seq(Option<usize>) -> SerializeSeq,
+        serialize_map(Option<usize>) -> SerializeMap,
+        serialize_tuple(usize) -> SerializeTuple,
+        serialize_tuple_struct(&'static str, usize) -> SerializeTupleStruct,
+        serialize_struct(&'static str, usize) -> SerializeStruct,
+        serialize_tuple_variant(&'static str, u32, &'static str, usize) -> SerializeTupleVariant,
+        serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant
+    );
+
+    fn serialize_str(self, text: &str) -> Counted {
+        self.serialize_bytes(text.as_bytes())
+    }
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Counted {
+        if self.depth == INLINE { self.handle() } else { self.piece(bytes.len()) }
+    }
+
+    /// What is written as text without being one, such as a date, is small.
+    fn collect_str<T: Display + ?Sized>(self, _: &T) -> Counted {
+        self.serialize_u128(0)
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Counted {
+        if self.depth == INLINE {
+            return self.handle();
+        }
+        self.collection(elements.into_iter(), |this, element| this.element(inline_bytes(&element), &element))
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(self, entries: I) -> Counted {
+        self.collect_seq(entries)
+    }
+
+    fn serialize_none(self) -> Counted {
+        self.serialize_u64(0)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Counted {
+        value.serialize(self)
+    }
+
+    fn serialize_unit(self) -> Counted {
+        Ok(())
+    }
+
+    fn serialize_unit_struct(self, _: &'static str) -> Counted {
+        Ok(())
+    }
+
+    fn serialize_unit_variant(self, _: &'static str, _: u32, _: &'static str) -> Counted {
+        self.serialize_u8(0)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Counted {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T>(self, _: &'static str, _: u32, _: &'static str, value: &T) -> Counted
+    where
+        T: Serialize + ?Sized,
+    {
+        value.serialize(self)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+impl Counter {
+    fn handle(&mut self) -> Counted {
+        self.bytes += HANDLE;
+        Ok(())
+    }
+
+    /// A field is in its struct.
+    fn field<T: Serialize + ?Sized>(&mut self, value: &T) -> Counted {
+        value.serialize(self)
+    }
+
+    /// An element of a collection that gives them one by one.
+    fn one<T: Serialize + ?Sized>(&mut self, value: &T) -> Counted {
+        if self.depth != INLINE {
+            self.bytes += self.element(inline_bytes(value), value);
+        }
+        Ok(())
+    }
+}
+
+macro_rules! parts {
+    ($($of:ident: $($method:ident($($t:ty)?) => $count:ident),+;)*) => {$(
+        impl ser::$of for &mut Counter {
+            type Ok = ();
+            type Error = std::fmt::Error;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $t,)? value: &T) -> Counted {
+                self.$count(value)
+            })+
+
+            fn end(self) -> Counted {
+                Ok(())
+            }
+        }
+    )*};
+}
+
+parts! {
+    SerializeSeq: serialize_element() => one;
+    SerializeMap: serialize_key() => one, serialize_value() => one;
+    SerializeTuple: serialize_element() => field;
+    SerializeTupleStruct: serialize_field() => field;
+    SerializeTupleVariant: serialize_field() => field;
+    SerializeStruct: serialize_field(&'static str) => field;
+    SerializeStructVariant: serialize_field(&'static str) => field;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use super::*;
+
+    #[derive(Clone, serde::Serialize)]
+    struct Order {
+        id: u64,
+        note: Option<String>,
+        prices: Vec<f64>,
+    }
+
+    #[test]
+    fn estimates_are_at_least_what_values_have_and_less_than_twice_that() {
+        let order = Order { id: 1, note: Some("x".repeat(100)), prices: vec![0.5; 50] };
+        let orders: HashMap<u32, Order> = (0..1000).map(|n| (n, order.clone())).collect();
+        for (estimate, bytes) in [
+            (heap_bytes(&"x".repeat(1000)), 1000),
+            (heap_bytes(&vec![0u8; 1 << 20]), 1 << 20),
+            (heap_bytes(&order), 500),
+            (heap_bytes(&orders), 1000 * (500 + size_of::<(u32, Order)>())),
+            (Sample(3).sum(100_000, |n| n % 10), 400_000),
+        ] {
+            assert!((bytes..2 * bytes).contains(&estimate), "{estimate} for {bytes}");
+        }
+        assert_eq!(heap_bytes(&(1u64, [2u8; 30], String::new())), 0);
+    }
+}

@@ -1,0 +1,113 @@
+//! The entries of a keyed state on their way into a checkpoint.
+//!
+//! Invariant: a frame is of one key group and of a bounded size, and is handed on before there are many, so that neither who writes large state nor
+//! who reads it has all of it at once.
+
+use serde::Serialize;
+use streamkeeper_dataflow::key_group::key_group;
+use streamkeeper_dataflow::state::StateWriter;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use crate::key::KeyHash;
+
+/// A frame ends with the entry by which it is at least this large.
+const FRAME_BYTES: usize = 256 << 10;
+
+/// Frames are handed on when they are this large together.
+const HELD_BYTES: usize = 4 << 20;
+
+/// Makes frames of entries, which come key group by key group.
+pub(crate) struct Frames {
+    name: String,
+    fingerprint: String,
+    /// A frame is a list of entries; else it is one.
+    are_lists: bool,
+    key_group: u16,
+    entries: usize,
+    bytes: Vec<u8>,
+    held: usize,
+}
+
+impl Frames {
+    /// For the state `name`, whose frames are lists of entries.
+    pub(crate) fn lists(name: &str, fingerprint: &str) -> Self {
+        let (name, fingerprint) = (name.to_owned(), fingerprint.to_owned());
+        Self { name, fingerprint, are_lists: true, key_group: 0, entries: 0, bytes: Vec::new(), held: 0 }
+    }
+
+    /// For the state `name`, whose frames are one entry each.
+    pub(crate) fn single(name: &str, fingerprint: &str) -> Self {
+        Self { are_lists: false, ..Self::lists(name, fingerprint) }
+    }
+
+    pub(crate) fn push(
+        &mut self,
+        writer: &mut StateWriter<'_>,
+        key_group: u16,
+        entry: &impl Serialize,
+    ) -> OperatorResult<()> {
+        self.begin(writer, key_group)?;
+        self.bytes =
+            postcard::to_extend(entry, std::mem::take(&mut self.bytes)).map_err(|e| self.failed(&e))?;
+        Ok(())
+    }
+
+    /// Adds an entry that is encoded already.
+    pub(crate) fn push_bytes(
+        &mut self,
+        writer: &mut StateWriter<'_>,
+        key_group: u16,
+        entry: &[u8],
+    ) -> OperatorResult<()> {
+        self.begin(writer, key_group)?;
+        self.bytes.extend_from_slice(entry);
+        Ok(())
+    }
+
+    /// There are no more entries.
+    pub(crate) fn finish(mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
+        self.end_frame(writer)
+    }
+
+    fn begin(&mut self, writer: &mut StateWriter<'_>, key_group: u16) -> OperatorResult<()> {
+        if !self.are_lists || key_group != self.key_group || self.bytes.len() >= FRAME_BYTES {
+            self.end_frame(writer)?;
+        }
+        self.key_group = key_group;
+        self.entries += 1;
+        Ok(())
+    }
+
+    fn end_frame(&mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
+        let entries = std::mem::take(&mut self.entries);
+        if entries == 0 {
+            return Ok(());
+        }
+        let mut length = [0; 10];
+        let length = postcard::to_slice(&entries, &mut length).map_err(|e| self.failed(&e))?;
+        let frame = [if self.are_lists { &*length } else { &[] }, &self.bytes].concat();
+        self.bytes.clear();
+        self.held += frame.len() + size_of::<streamkeeper_dataflow::state::Frame>();
+        writer.keyed_rows(&self.name, &self.fingerprint, self.key_group, entries, frame);
+        if self.held >= HELD_BYTES {
+            self.held = 0;
+            writer.complete(&self.name)?;
+        }
+        Ok(())
+    }
+
+    fn failed(&self, error: &postcard::Error) -> OperatorError {
+        OperatorError::fatal(format!("cannot encode state `{}`: {error}", self.name))
+    }
+}
+
+/// What is kept with keys, as a list for each key group.
+pub(crate) fn by_key_group<K: KeyHash, V>(entries: Vec<(K, V)>, max_parallelism: u16) -> Vec<Vec<(K, V)>> {
+    let groups: Vec<u16> =
+        entries.iter().map(|(key, _)| key_group(key.key_hash(), max_parallelism)).collect();
+    let mut counts = vec![0; usize::from(max_parallelism)];
+    groups.iter().for_each(|group| counts[usize::from(*group)] += 1);
+    let mut lists: Vec<Vec<(K, V)>> = counts.into_iter().map(Vec::with_capacity).collect();
+    entries.into_iter().zip(groups).for_each(|(entry, group)| lists[usize::from(group)].push(entry));
+    lists
+}

@@ -1,0 +1,136 @@
+//! What a keyed function has in memory: keys, the values of their states, and their timers.
+//!
+//! Invariant: a state keeps its number while the subtask lives, since its entries on disk have it. The timers of both clocks are the first two.
+
+use std::rc::Rc;
+
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::cold::{Choice, Hot, Leaving, Measured, Sample, Saved, decode, heap_bytes};
+use super::frames::{Frames, by_key_group};
+use super::layout::Layout;
+use super::slots::Keys;
+use super::table::AnyTable;
+use super::timers::{TimeDomain, Timers};
+use crate::key::Key;
+
+/// The number of the first state that a function has declared.
+pub(super) const FIRST_STATE: usize = TimeDomain::BOTH.len();
+
+/// A state of a function.
+pub(super) struct Named<K> {
+    pub(super) name: String,
+    pub(super) layout: Layout,
+    pub(super) table: Rc<dyn AnyTable<K>>,
+    /// False: it is of the subtask that this one was before, and is to be declared again.
+    pub(super) is_declared: bool,
+}
+
+impl<K> Named<K> {
+    fn frames(&self) -> Frames {
+        Frames::lists(&self.name, self.layout.text())
+    }
+}
+
+/// See the module.
+pub(super) struct Held<K> {
+    pub(super) keys: Keys<K>,
+    pub(super) states: Vec<Named<K>>,
+    pub(super) timers: Timers<K>,
+}
+
+impl<K: Key> Held<K> {
+    /// Captures all of it.
+    pub(super) fn snapshot(&self) -> SnapshotFn {
+        let (keys, max_parallelism): (Vec<_>, _) =
+            (self.keys.iter().cloned().collect(), self.keys.max_parallelism);
+        let capture = |state: &Named<K>| (state.layout.clone(), state.frames(), state.table.capture());
+        let (states, timers): (Vec<_>, _) =
+            (self.states.iter().map(capture).collect(), self.timers.snapshot());
+        Box::new(move |writer| {
+            if !writer.takes_keyed() {
+                return Ok(());
+            }
+            let keys = by_key_group(keys, max_parallelism);
+            for (layout, mut frames, write) in states {
+                layout.write_types(writer)?;
+                write(&keys, &mut frames, writer)?;
+                frames.finish(writer)?;
+            }
+            timers(writer)
+        })
+    }
+
+    /// How a checkpoint has the entries that are on disk, by the numbers of their states.
+    pub(super) fn saved(&self) -> Vec<Saved> {
+        let states = self
+            .states
+            .iter()
+            .map(|state| Saved { frames: state.frames(), unexpired: state.table.unexpired() });
+        TimeDomain::BOTH.into_iter().map(|domain| domain.frames().into()).chain(states).collect()
+    }
+}
+
+impl<K: Key> Measured for Held<K> {
+    fn keys(&self) -> usize {
+        // A key with timers and nothing else has no slot.
+        self.keys.len().max(self.timers.len())
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        let values = self.states.iter().map(|state| state.table.bytes(self.keys.slots_with(more)));
+        self.keys.bytes(more) + values.sum::<usize>() + self.timers.bytes()
+    }
+
+    fn heap_bytes(&self, sample: Sample) -> usize {
+        if !std::mem::needs_drop::<K>() && !self.states.iter().any(|state| state.table.has_heap()) {
+            return 0;
+        }
+        let of_key = |(key, slot): &(K, u32)| {
+            heap_bytes(key)
+                + self.states.iter().map(|state| state.table.heap_bytes(*slot as usize)).sum::<usize>()
+        };
+        sample.sum(self.keys.buckets(), |bucket| self.keys.in_bucket(bucket).map_or(0, of_key))
+            + self.timers.heap_bytes()
+    }
+}
+
+impl<K: Key> Hot for Held<K> {
+    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+        for (key, slot) in self.keys.iter() {
+            let Some(place) = choice.leaves(key.key_hash()) else { continue };
+            for (number, state) in (FIRST_STATE..).zip(&self.states) {
+                state.table.write(key, *slot as usize, (place, number), leaving)?;
+            }
+        }
+        for domain in TimeDomain::BOTH {
+            for (time, key) in self.timers.iter(domain) {
+                let Some(place) = choice.leaves(key.key_hash()) else { continue };
+                leaving.push(place, (domain as usize, Timestamp::MAX), &(time, key))?;
+                leaving.due(place, domain, time);
+            }
+        }
+        Ok(())
+    }
+
+    fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
+        let slots = self.keys.retain(keep);
+        self.states.iter().for_each(|state| state.table.renumber(&slots));
+        self.timers.retain(keep);
+    }
+
+    fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<()> {
+        if let Some(domain) = TimeDomain::BOTH.get(state) {
+            let ((time, key), _) = decode(entry)?;
+            self.timers.register(*domain, time, key);
+            return Ok(());
+        }
+        let state = self.states.get(state - FIRST_STATE);
+        let state =
+            state.ok_or_else(|| OperatorError::recoverable("a row on disk is of no state that there is"))?;
+        let (key, value) = decode::<K>(entry)?;
+        self.keys.put(&key, |slot| state.table.read(slot, value))
+    }
+}

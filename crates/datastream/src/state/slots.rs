@@ -1,0 +1,227 @@
+//! The keys that are in memory, and their slots.
+//!
+//! Keys are found many at a time, before a function runs for any of them: the processor then waits for the memory of all at once, not of one after
+//! the other. Invariant: from [`Keys::begin`] to [`Keys::end`] no key moves or goes.
+
+use std::borrow::Borrow;
+use std::cell::{Cell, RefCell};
+use std::hash::BuildHasher;
+use std::ops::Range;
+use std::rc::Rc;
+
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
+use streamkeeper_dataflow::key_group::key_group;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use crate::key::{Key, KeyHash};
+
+/// Which slots are in use, and the current one.
+#[derive(Default)]
+pub(crate) struct Slots {
+    pub(super) current: Cell<usize>,
+    /// How many states have a value at each slot.
+    values: RefCell<Vec<u32>>,
+    /// A slot may have been left without a value.
+    is_any_empty: Cell<bool>,
+    /// Processing time, where a state has a time to live.
+    pub(super) now: Cell<Timestamp>,
+}
+
+impl Slots {
+    #[inline]
+    pub(crate) fn now(&self) -> Timestamp {
+        self.now.get()
+    }
+
+    #[inline]
+    pub(crate) fn current(&self) -> usize {
+        self.current.get()
+    }
+
+    #[inline]
+    pub(crate) fn value_added(&self, slot: usize) {
+        self.values.borrow_mut()[slot] += 1;
+    }
+
+    #[inline]
+    pub(crate) fn value_removed(&self, slot: usize) {
+        self.values.borrow_mut()[slot] -= 1;
+        self.is_any_empty.set(true);
+    }
+}
+
+/// Where a key was found.
+#[derive(Debug, Clone, Copy)]
+pub struct Found {
+    bucket: usize,
+    pub(super) slot: u32,
+}
+
+/// The keys of one subtask that are in memory.
+pub struct Keys<K> {
+    index: HashTable<(K, u32)>,
+    hasher: RandomState,
+    pub(super) slots: Rc<Slots>,
+    free: Vec<u32>,
+    /// The buckets of the keys that were added since [`Keys::begin`].
+    added: Vec<usize>,
+    pub(super) key_groups: Range<u16>,
+    pub(super) max_parallelism: u16,
+}
+
+impl<K: Key> Keys<K> {
+    pub(super) fn new(context: &OperatorContext) -> Self {
+        Self {
+            index: HashTable::new(),
+            hasher: RandomState::default(),
+            slots: Rc::default(),
+            free: Vec::new(),
+            added: Vec::new(),
+            key_groups: context.key_groups.clone(),
+            max_parallelism: context.max_parallelism,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.index.len()
+    }
+
+    /// Each key with its slot.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(K, u32)> {
+        self.index.iter()
+    }
+
+    pub(super) fn buckets(&self) -> usize {
+        self.index.num_buckets()
+    }
+
+    pub(super) fn in_bucket(&self, bucket: usize) -> Option<&(K, u32)> {
+        self.index.get_bucket(bucket)
+    }
+
+    /// How many slots there are once so many keys were added.
+    pub(super) fn slots_with(&self, more: usize) -> usize {
+        self.slots.values.borrow().len() + more.saturating_sub(self.free.len())
+    }
+
+    /// What they take in memory once so many were added.
+    pub(super) fn bytes(&self, more: usize) -> usize {
+        let index = table_bytes(self.index.allocation_size(), self.index.capacity(), self.len() + more);
+        index + vector_bytes(&self.slots.values.borrow(), self.slots_with(more)) + vector_bytes(&self.free, 0)
+    }
+
+    #[inline]
+    pub(crate) fn contains<Q>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+        Q: ?Sized + KeyHash,
+    {
+        self.index.find(self.hasher.hash_one(key), |(kept, _)| kept.borrow() == key).is_some()
+    }
+
+    /// Up to so many keys are going to be found.
+    #[inline]
+    pub(super) fn begin(&mut self, keys: usize) {
+        let hasher = &self.hasher;
+        self.index.reserve(keys, |(key, _)| hasher.hash_one(key));
+    }
+
+    /// Finds a key, which is added if it is not there.
+    ///
+    /// # Errors
+    /// When this subtask does not own its key group.
+    #[inline]
+    pub(crate) fn find<Q>(&mut self, key: &Q) -> OperatorResult<Found>
+    where
+        K: Borrow<Q>,
+        Q: ?Sized + KeyHash + ToOwned<Owned = K>,
+    {
+        let hash = self.hasher.hash_one(key);
+        match self.index.find_entry(hash, |(kept, _)| kept.borrow() == key) {
+            Ok(entry) => Ok(Found { bucket: entry.bucket_index(), slot: entry.get().1 }),
+            Err(_) => self.add(hash, key.to_owned()),
+        }
+    }
+
+    fn add(&mut self, hash: u64, key: K) -> OperatorResult<Found> {
+        let key_group = key_group(key.key_hash(), self.max_parallelism);
+        if !self.key_groups.contains(&key_group) {
+            return Err(OperatorError::fatal(format!(
+                "key group {key_group} is not owned by this subtask; the exchange is wrong"
+            )));
+        }
+        let slot = self.free.pop().unwrap_or_else(|| {
+            let mut values = self.slots.values.borrow_mut();
+            values.push(0);
+            values.len() as u32 - 1
+        });
+        let hasher = &self.hasher;
+        let bucket =
+            self.index.insert_unique(hash, (key, slot), |(key, _)| hasher.hash_one(key)).bucket_index();
+        self.added.push(bucket);
+        Ok(Found { bucket, slot })
+    }
+
+    /// Lets `put` give a key values at its slot.
+    pub(super) fn put(
+        &mut self,
+        key: &K,
+        put: impl FnOnce(usize) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.begin(1);
+        let found = self.find(key)?;
+        put(found.slot as usize)?;
+        self.end(&[]);
+        Ok(())
+    }
+
+    /// Makes a key the current one: states give its values from now on.
+    #[inline]
+    pub(super) fn enter(&self, found: Found) -> OperatorResult<&K> {
+        self.slots.current.set(found.slot as usize);
+        let kept = self.index.get_bucket(found.bucket).map(|(key, _)| key);
+        kept.ok_or_else(|| OperatorError::fatal("a key has gone while its records were processed"))
+    }
+
+    /// Forgets those of the keys that were found for which no state has a value.
+    #[inline]
+    pub(super) fn end(&mut self, found: &[Found]) {
+        if self.slots.is_any_empty.take() {
+            found.iter().for_each(|found| self.release(found.bucket));
+        }
+        while let Some(bucket) = self.added.pop() {
+            self.release(bucket);
+        }
+    }
+
+    /// Forgets the key in a bucket if no state has a value for it.
+    #[inline]
+    pub(super) fn release(&mut self, bucket: usize) {
+        if let Ok(entry) = self.index.get_bucket_entry(bucket)
+            && self.slots.values.borrow()[entry.get().1 as usize] == 0
+        {
+            self.free.push(entry.remove().0.1);
+        }
+    }
+
+    /// Keeps the keys whose hash `keep` holds for. Tells what has become of the slots.
+    pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) -> Renumbering {
+        let mut stays = vec![false; self.slots_with(0)];
+        self.index.iter().for_each(|(key, slot)| stays[*slot as usize] = keep(key.key_hash()));
+        let (slots, hasher) = (Renumbering::new(stays), &self.hasher);
+        for (key, slot) in std::mem::replace(&mut self.index, HashTable::with_capacity(slots.len())) {
+            if let Some(slot) = slots.get(slot) {
+                self.index.insert_unique(hasher.hash_one(&key), (key, slot), |(key, _)| hasher.hash_one(key));
+            }
+        }
+        slots.apply(&mut self.slots.values.borrow_mut());
+        self.free = Vec::new();
+        self.slots.current.set(0);
+        slots
+    }
+}

@@ -1,0 +1,141 @@
+//! The timers of a keyed function, as far as their keys are in memory.
+//!
+//! Invariants: a timer is of one key and one clock, and is there at most once however often it is set; due timers come in order of time; a timer is
+//! kept in checkpoints until it has fired, by key group, and so moves with its key.
+
+use std::collections::BTreeSet;
+
+use streamkeeper_dataflow::key_group::key_group;
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::Timestamp;
+
+use super::cold::heap_bytes;
+use super::frames::Frames;
+use crate::key::Key;
+
+/// Which clock a timer is on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TimeDomain {
+    /// The watermark has passed the timer.
+    EventTime,
+    /// The wall clock has.
+    ProcessingTime,
+}
+
+/// What a checkpoint says of the type of timers.
+pub(super) const TIMER: &str = "timer v1";
+
+impl TimeDomain {
+    pub(crate) const BOTH: [Self; 2] = [Self::EventTime, Self::ProcessingTime];
+
+    /// The name of the clock's timers in a checkpoint.
+    pub(super) fn state(self) -> &'static str {
+        match self {
+            Self::EventTime => "$event-timers",
+            Self::ProcessingTime => "$processing-timers",
+        }
+    }
+
+    /// For the clock's timers: each is its time, and its key.
+    pub(super) fn frames(self) -> Frames {
+        Frames::single(self.state(), TIMER)
+    }
+}
+
+/// The timers of both clocks of one operator.
+pub(crate) struct Timers<K> {
+    /// By clock: time, key group and key.
+    all: [BTreeSet<(Timestamp, u16, K)>; 2],
+    max_parallelism: u16,
+}
+
+impl<K: Key> Timers<K> {
+    pub(super) fn new(max_parallelism: u16) -> Self {
+        Self { all: Default::default(), max_parallelism }
+    }
+
+    fn timer(&self, time: Timestamp, key: K) -> (Timestamp, u16, K) {
+        (time, key_group(key.key_hash(), self.max_parallelism), key)
+    }
+
+    pub(crate) fn register(&mut self, domain: TimeDomain, time: Timestamp, key: K) {
+        let timer = self.timer(time, key);
+        self.all[domain as usize].insert(timer);
+    }
+
+    pub(crate) fn delete(&mut self, domain: TimeDomain, time: Timestamp, key: K) {
+        let timer = self.timer(time, key);
+        self.all[domain as usize].remove(&timer);
+    }
+
+    /// The earliest time at which a timer is due.
+    #[inline]
+    pub(super) fn next(&self, domain: TimeDomain) -> Option<Timestamp> {
+        self.all[domain as usize].first().map(|(time, ..)| *time)
+    }
+
+    /// Takes the earliest timer that is due at `now`.
+    pub(super) fn pop_due(&mut self, domain: TimeDomain, now: Timestamp) -> Option<(Timestamp, K)> {
+        self.next(domain).filter(|time| *time <= now)?;
+        self.all[domain as usize].pop_first().map(|(time, _, key)| (time, key))
+    }
+
+    pub(super) fn iter(&self, domain: TimeDomain) -> impl Iterator<Item = (Timestamp, &K)> {
+        self.all[domain as usize].iter().map(|(time, _, key)| (*time, key))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.all.iter().map(BTreeSet::len).sum()
+    }
+
+    /// What they take in memory: the nodes of a tree are half full where times grow.
+    pub(super) fn bytes(&self) -> usize {
+        2 * self.len() * size_of::<(Timestamp, u16, K)>()
+    }
+
+    /// About what their keys have on the heap.
+    pub(super) fn heap_bytes(&self) -> usize {
+        let of = |all: &BTreeSet<(_, _, K)>| all.last().map_or(0, |(.., key)| heap_bytes(key) * all.len());
+        self.all.iter().map(of).sum()
+    }
+
+    /// Keeps the timers of the keys whose hash `keep` holds for.
+    pub(super) fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
+        for all in &mut self.all {
+            *all = std::mem::take(all).into_iter().filter(|(.., key)| keep(key.key_hash())).collect();
+        }
+    }
+
+    pub(super) fn snapshot(&self) -> SnapshotFn {
+        let all = self.all.each_ref().map(|all| all.iter().cloned().collect::<Vec<_>>());
+        Box::new(move |writer| {
+            for (domain, mut timers) in TimeDomain::BOTH.into_iter().zip(all) {
+                timers.sort_by_key(|(_, key_group, _)| *key_group);
+                let mut frames = domain.frames();
+                timers
+                    .iter()
+                    .try_for_each(|(time, key_group, key)| frames.push(writer, *key_group, &(time, key)))?;
+                frames.finish(writer)?;
+            }
+            Ok(())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timers_fire_once_in_order() {
+        let mut timers = Timers::<u32>::new(1);
+        for (time, key) in [(20, 7), (10, 9), (10, 8), (10, 8), (22, 1), (30, 1)] {
+            timers.register(TimeDomain::EventTime, time, key);
+        }
+        timers.register(TimeDomain::ProcessingTime, 5, 1);
+        timers.delete(TimeDomain::EventTime, 22, 1);
+        let due: Vec<_> = std::iter::from_fn(|| timers.pop_due(TimeDomain::EventTime, 25)).collect();
+        assert_eq!(due, [(10, 8), (10, 9), (20, 7)]);
+        assert_eq!(TimeDomain::BOTH.map(|domain| timers.next(domain)), [Some(30), Some(5)]);
+    }
+}

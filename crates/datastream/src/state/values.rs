@@ -1,0 +1,166 @@
+//! One value for each key, kept beside it: the state of a rolling fold, which needs no slots.
+
+use std::borrow::Borrow;
+use std::hash::BuildHasher;
+use std::ops::Range;
+
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::spill::memory::table_bytes;
+use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
+use streamkeeper_dataflow::time::Timestamp;
+
+use super::cold::{Choice, Cold, Hot, KEYS_AT_ONCE, Leaving, Measured, Sample, decode, heap_bytes};
+use super::frames::{Frames, by_key_group};
+use super::{Layout, Schema};
+use crate::Data;
+use crate::key::{Key, KeyHash, KeySelector};
+
+/// Name of the state.
+const VALUE: &str = "value";
+
+/// Values by key, for the key groups that one subtask owns.
+pub(crate) struct Values<K, V> {
+    held: InMemory<K, V>,
+    cold: Cold,
+    key_groups: Range<u16>,
+    max_parallelism: u16,
+}
+
+struct InMemory<K, V> {
+    entries: HashTable<(K, V)>,
+    hasher: RandomState,
+}
+
+impl<K: Key, V: Data> Values<K, V> {
+    /// Begins with what is kept of the values that there were `before`, and those of the checkpoint.
+    pub(crate) fn open(before: Option<Self>, context: &OperatorContext) -> OperatorResult<Self> {
+        let mut values = before.unwrap_or_else(|| Self {
+            held: InMemory { entries: HashTable::new(), hasher: RandomState::default() },
+            cold: Cold::new(context),
+            key_groups: context.kept.clone(),
+            max_parallelism: context.max_parallelism,
+        });
+        if let Some(kept) = context.keeps_of(&values.key_groups) {
+            values.held.retain(&|hash| kept.keeps(hash));
+            values.cold.disk.retain(kept.groups())?;
+        }
+        values.key_groups = context.key_groups.clone();
+        let reading =
+            Self::layout().reading(&context.restored, (VALUE, StateKind::Keyed), |[key, value]| {
+                Schema::list(Schema::tuple([key, value]))
+            })?;
+        for frame in context.restored.keyed(VALUE, reading.written())? {
+            let mut entries = reading.read::<Vec<(K, V)>>(VALUE, &frame?.1)?.into_iter();
+            while entries.len() > 0 {
+                values.cold.make_room(&mut values.held, entries.len().min(KEYS_AT_ONCE))?;
+                entries.by_ref().take(KEYS_AT_ONCE).for_each(|entry| values.held.insert(entry));
+            }
+        }
+        Ok(values)
+    }
+
+    /// What the checkpoint says of the types.
+    fn layout() -> Layout {
+        Layout::default().words("fold by ").of::<K>().words(": ").of::<V>()
+    }
+
+    /// Has the keys of a batch in memory, and room for their values.
+    pub(crate) fn prepare<T, S>(&mut self, records: &[T], selector: &S) -> OperatorResult<()>
+    where
+        S: KeySelector<T, Key = K>,
+        K: Borrow<S::Borrowed>,
+    {
+        self.cold.prepare(&mut self.held, records.len(), |InMemory { entries, hasher }, wanted| {
+            for record in records {
+                selector.with(record, |key| {
+                    let found = entries.find(hasher.hash_one(key), |(kept, _)| kept.borrow() == key);
+                    wanted.push(key.key_hash(), found.is_some());
+                });
+            }
+        })
+    }
+
+    /// A key of a batch that was [prepared](Self::prepare) as it is kept, and its value; `make` gives the value of a key that has none.
+    #[inline]
+    pub(crate) fn entry<Q>(&mut self, key: &Q, make: impl FnOnce() -> V) -> (&K, &mut V)
+    where
+        K: Borrow<Q>,
+        Q: ?Sized + KeyHash + ToOwned<Owned = K>,
+    {
+        let InMemory { entries, hasher } = &mut self.held;
+        let found = entries.entry(
+            hasher.hash_one(key),
+            |(kept, _)| kept.borrow() == key,
+            |(kept, _)| hasher.hash_one(kept.borrow()),
+        );
+        let (key, value) = found.or_insert_with(|| (key.to_owned(), make())).into_mut();
+        (key, value)
+    }
+
+    /// Captures all values.
+    pub(crate) fn snapshot(&mut self) -> OperatorResult<SnapshotFn> {
+        // Others may need the room though no records come here.
+        self.cold.make_room(&mut self.held, 0)?;
+        let (layout, max_parallelism) = (Self::layout(), self.max_parallelism);
+        let entries: Vec<(K, V)> = self.held.entries.iter().cloned().collect();
+        let on_disk = self.cold.disk.capture(vec![Frames::lists(VALUE, layout.text()).into()]);
+        Ok(Box::new(move |writer| {
+            if !writer.takes_keyed() {
+                return Ok(());
+            }
+            layout.write_types(writer)?;
+            let mut frames = Frames::lists(VALUE, layout.text());
+            for (key_group, entries) in (0..).zip(by_key_group(entries, max_parallelism)) {
+                entries.iter().try_for_each(|entry| frames.push(writer, key_group, entry))?;
+            }
+            frames.finish(writer)?;
+            on_disk(writer)
+        }))
+    }
+}
+
+impl<K: Key, V> InMemory<K, V> {
+    /// Adds a key that is not there.
+    fn insert(&mut self, entry: (K, V)) {
+        let hasher = &self.hasher;
+        self.entries.insert_unique(hasher.hash_one(&entry.0), entry, |(key, _)| hasher.hash_one(key));
+    }
+}
+
+impl<K: Key, V: Data> Measured for InMemory<K, V> {
+    fn keys(&self) -> usize {
+        self.entries.len()
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        table_bytes(self.entries.allocation_size(), self.entries.capacity(), self.entries.len() + more)
+    }
+
+    fn heap_bytes(&self, sample: Sample) -> usize {
+        sample.sum(self.entries.num_buckets(), |bucket| self.entries.get_bucket(bucket).map_or(0, heap_bytes))
+    }
+}
+
+impl<K: Key, V: Data> Hot for InMemory<K, V> {
+    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+        self.entries.iter().try_for_each(|entry| match choice.leaves(entry.0.key_hash()) {
+            Some(place) => leaving.push(place, (0, Timestamp::MAX), entry),
+            None => Ok(()),
+        })
+    }
+
+    fn retain(&mut self, keep: &dyn Fn(u64) -> bool) {
+        self.entries.retain(|(key, _)| keep(key.key_hash()));
+        // What was removed from a table takes its room still.
+        let room = HashTable::with_capacity(self.entries.len());
+        std::mem::replace(&mut self.entries, room).into_iter().for_each(|entry| self.insert(entry));
+    }
+
+    fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
+        self.insert(decode(entry)?.0);
+        Ok(())
+    }
+}

@@ -1,0 +1,210 @@
+//! What a window's function keeps beside the window's contents: for a key across its windows, and for one window across the times that it is emitted.
+//!
+//! Invariant: what is kept for a window goes when the window does, by a timer of its own, whichever operator has the window.
+
+use std::any::{Any, type_name};
+
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::Window;
+use crate::Data;
+use crate::error::{Result, operator_error};
+use crate::key::Key;
+use crate::state::{StateBackend, StateDescriptor, TimeDomain, ValueState};
+
+/// Where a window's function declares its states, once per subtask: see [`ProcessWindowFunction::declare_state`](super::ProcessWindowFunction::declare_state).
+pub struct WindowStates<'a, K, W> {
+    backend: &'a mut StateBackend<K>,
+    declared: &'a mut Declared<W>,
+    is_merging: bool,
+}
+
+impl<K: Key + Sync, W: Window> WindowStates<'_, K, W> {
+    /// One value per key, whatever the window. It stays until it is cleared, or its time to live has passed.
+    ///
+    /// # Errors
+    /// When the name is taken, or the checkpoint has the state under another type.
+    pub fn global_state<V: Data>(&mut self, state: impl Into<StateDescriptor>) -> Result {
+        let mut state = state.into();
+        let name = state.name.clone();
+        state.name = format!("global:{name}");
+        self.declared.global.push((name, Box::new(ValueState::<V>::register(self.backend, state)?)));
+        Ok(())
+    }
+
+    /// One value per key and window. It goes when the window does.
+    ///
+    /// # Errors
+    /// As for [`WindowStates::global_state`]; and for windows that merge, as in Flink.
+    pub fn window_state<V: Data>(&mut self, name: &str) -> Result {
+        if self.is_merging {
+            return Err(Box::new(OperatorError::fatal(format!(
+                "state `{name}`: windows that merge, such as sessions, cannot have state per window; global_state is per key"
+            ))));
+        }
+        let state = ValueState::<Vec<(W, V)>>::register(self.backend, format!("window:{name}"))?;
+        self.declared.of_windows.push((name.to_owned(), Box::new(state)));
+        Ok(())
+    }
+}
+
+/// One value of the key and the window that is emitted.
+pub struct WindowState<'a, W, V> {
+    all: &'a ValueState<Vec<(W, V)>>,
+    window: &'a W,
+}
+
+impl<W: Window, V: Data> WindowState<'_, W, V> {
+    /// The value.
+    pub fn value(&self) -> Option<V> {
+        self.all.get()?.iter().find(|(window, _)| window == self.window).map(|(_, value)| value.clone())
+    }
+
+    /// Sets the value.
+    pub fn update(&self, value: V) {
+        let mut all = self.all.get_or_insert_with(Vec::new);
+        all.retain(|(window, _)| window != self.window);
+        all.push((self.window.clone(), value));
+    }
+
+    /// Removes the value.
+    pub fn clear(&self) {
+        self.all.forget(&|window| window == self.window);
+    }
+}
+
+/// A state by window, whatever its values are.
+trait OfWindows<W>: Any {
+    /// Whether the current key has a value for a window.
+    fn has(&self, window: &W) -> bool;
+
+    /// Removes the current key's values of some windows.
+    fn forget(&self, goes: &dyn Fn(&W) -> bool);
+}
+
+impl<W: Window, V: Data> OfWindows<W> for ValueState<Vec<(W, V)>> {
+    fn has(&self, window: &W) -> bool {
+        self.get().is_some_and(|all| all.iter().any(|(other, _)| other == window))
+    }
+
+    fn forget(&self, goes: &dyn Fn(&W) -> bool) {
+        let is_empty = self.get_mut().is_some_and(|mut all| {
+            all.retain(|(window, _)| !goes(window));
+            all.is_empty()
+        });
+        if is_empty {
+            self.clear();
+        }
+    }
+}
+
+/// The states of a function, by their names. They are few.
+pub(super) struct Declared<W> {
+    global: Vec<(String, Box<dyn Any>)>,
+    of_windows: Vec<(String, Box<dyn OfWindows<W>>)>,
+}
+
+impl<W: Window> Declared<W> {
+    pub(super) fn global<'a, V: Data>(
+        this: Option<&'a Self>,
+        name: &str,
+    ) -> OperatorResult<&'a ValueState<V>> {
+        let state = this.and_then(|this| this.global.iter().find(|(known, _)| known == name));
+        state.and_then(|(_, state)| state.downcast_ref()).ok_or_else(|| undeclared::<V>("global_state", name))
+    }
+
+    pub(super) fn of_window<'a, V: Data>(
+        this: Option<&'a Self>,
+        name: &str,
+        window: &'a W,
+    ) -> OperatorResult<WindowState<'a, W, V>> {
+        let state = this.and_then(|this| this.of_windows.iter().find(|(known, _)| known == name));
+        let all = state.and_then(|(_, state)| (state.as_ref() as &dyn Any).downcast_ref());
+        Ok(WindowState { all: all.ok_or_else(|| undeclared::<V>("window_state", name))?, window })
+    }
+}
+
+fn undeclared<V>(kind: &str, name: &str) -> OperatorError {
+    let of = type_name::<V>();
+    OperatorError::fatal(format!(
+        "the window's function has no state `{name}` of {of}: call {kind}::<{of}>(\"{name}\") in its declare_state"
+    ))
+}
+
+/// When windows are over.
+#[derive(Clone, Copy)]
+pub(super) struct Lifetime {
+    pub(super) domain: TimeDomain,
+    /// In milliseconds.
+    pub(super) lateness: i64,
+    pub(super) is_merging: bool,
+}
+
+impl Lifetime {
+    fn end_of(self, window: &impl Window) -> Timestamp {
+        let lateness = if self.domain == TimeDomain::EventTime { self.lateness } else { 0 };
+        window.max_timestamp().saturating_add(lateness)
+    }
+}
+
+/// The states of a window's function in one subtask.
+pub(crate) struct FunctionState<K, W> {
+    pub(super) backend: StateBackend<K>,
+    declared: Declared<W>,
+    lifetime: Lifetime,
+}
+
+impl<K: Key + Sync, W: Window> FunctionState<K, W> {
+    /// Begins with what is kept of the states that there were `before`, and with the checkpoint. `None`: the function declares none.
+    pub(super) fn open(
+        before: Option<Self>,
+        context: &OperatorContext,
+        lifetime: Lifetime,
+        declare: impl FnOnce(&mut WindowStates<'_, K, W>) -> Result,
+    ) -> OperatorResult<Option<Self>> {
+        let mut backend = match before {
+            Some(before) => before.backend.reassign(context)?,
+            None => StateBackend::new(context),
+        };
+        let mut declared = Declared { global: Vec::new(), of_windows: Vec::new() };
+        let mut states =
+            WindowStates { backend: &mut backend, declared: &mut declared, is_merging: lifetime.is_merging };
+        declare(&mut states).map_err(operator_error)?;
+        backend.opened()?;
+        let has_any = !(declared.global.is_empty() && declared.of_windows.is_empty());
+        Ok(has_any.then_some(Self { backend, declared, lifetime }))
+    }
+
+    /// Calls the function for a window, with the states of its key.
+    pub(super) fn with(
+        &mut self,
+        key: &K,
+        window: &W,
+        call: impl FnOnce(&Declared<W>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.backend.fetch(std::iter::once(key))?;
+        let found = self.backend.find(key)?;
+        let (_, timers) = self.backend.enter(found)?;
+        call(&self.declared)?;
+        if self.declared.of_windows.iter().any(|(_, state)| state.has(window)) {
+            timers.register(self.lifetime.domain, self.lifetime.end_of(window), key.clone());
+        }
+        self.backend.release(&[found]);
+        Ok(())
+    }
+
+    /// A clock has advanced, and the windows have been told: forgets what is kept for those that are over.
+    pub(super) fn advance(&mut self, domain: TimeDomain, now: Timestamp) -> OperatorResult<()> {
+        while let Some((time, key)) = self.backend.pop_due(domain, now)? {
+            let found = self.backend.find(&key)?;
+            self.backend.enter(found)?;
+            for (_, state) in &self.declared.of_windows {
+                state.forget(&|window| self.lifetime.end_of(window) <= time);
+            }
+            self.backend.release(&[found]);
+        }
+        Ok(())
+    }
+}

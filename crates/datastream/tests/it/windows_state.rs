@@ -1,0 +1,103 @@
+//! What a window's function keeps: for a key, and for a key and a window.
+
+use std::time::Duration;
+
+use streamkeeper_datastream::window::{
+    EventTimeSessionWindows, ProcessWindowFunction, TimeWindow, TumblingEventTimeWindows,
+    TumblingProcessingTimeWindows, WindowAssigner, WindowContext, WindowStates,
+};
+use streamkeeper_datastream::{Collector, Error, OperatorHarness, Records, Result};
+
+/// Emits how often the window was emitted, and how often any of the key.
+#[derive(Clone)]
+struct Firings {
+    declares: &'static [&'static str],
+}
+
+impl ProcessWindowFunction<u8, TimeWindow, u8> for Firings {
+    type Out = (u8, u32, u64);
+
+    fn declare_state(&mut self, states: &mut WindowStates<'_, u8, TimeWindow>) -> Result {
+        self.declares.iter().try_for_each(|name| match *name {
+            "own" => states.window_state::<u32>(name),
+            _ => states.global_state::<u64>(*name),
+        })
+    }
+
+    fn process(
+        &mut self,
+        key: &u8,
+        context: &mut WindowContext<'_, TimeWindow>,
+        _: &[u8],
+        out: &mut Collector<Self::Out>,
+    ) -> Result {
+        let own = context.window_state::<u32>("own")?;
+        own.update(own.value().unwrap_or(0) + 1);
+        let mut all = 0;
+        if self.declares.contains(&"all") {
+            let state = context.global_state::<u64>("all")?;
+            all = state.value().unwrap_or(0) + 1;
+            state.update(all);
+        }
+        out.collect((*key, own.value().unwrap_or(0), all));
+        Ok(())
+    }
+}
+
+type Harness = OperatorHarness<Records<u8>, (u8, u32, u64)>;
+
+const TEN: Duration = Duration::from_millis(10);
+
+fn harness(
+    windows: impl WindowAssigner<u8, Window = TimeWindow>,
+    declares: &'static [&'static str],
+) -> std::result::Result<Harness, Error> {
+    OperatorHarness::new(|keys| {
+        keys.key_by(|key: &u8| *key).window(windows).allowed_lateness(TEN).process(Firings { declares })
+    })
+}
+
+fn emitted(harness: &mut Harness) -> Vec<(u8, u32, u64)> {
+    harness.take_records().into_iter().map(|(record, _)| record).collect()
+}
+
+#[test]
+fn state_is_per_key_or_per_window_and_outlives_a_restore() -> Result {
+    let mut windows = harness(TumblingEventTimeWindows::of(TEN), &["own", "all"])?;
+    windows.push_all([(1, 3), (2, 4), (1, 12)])?;
+    windows.watermark(9)?;
+    assert_eq!(emitted(&mut windows), [(1, 1, 1), (2, 1, 1)]);
+    let snapshot = windows.snapshot()?;
+    let mut windows = windows.restore(&snapshot, 0, 1)?;
+    windows.push(1, 5)?;
+    windows.watermark(19)?;
+    windows.push(1, 15)?;
+    assert_eq!(emitted(&mut windows), [(1, 2, 2), (1, 1, 3), (1, 2, 4)]);
+    Ok(())
+}
+
+#[test]
+fn what_is_kept_for_a_window_goes_with_it() -> Result {
+    let event_time = harness(TumblingEventTimeWindows::of(TEN), &["own"])?;
+    for mut windows in [event_time, harness(TumblingProcessingTimeWindows::of(TEN), &["own"])?] {
+        let empty = windows.snapshot()?.num_bytes();
+        windows.push_all([(1, 3), (2, 4)])?;
+        windows.watermark(19)?;
+        windows.set_processing_time(10)?;
+        assert_eq!(emitted(&mut windows), [(1, 1, 0), (2, 1, 0)]);
+        assert_eq!((windows.snapshot()?.num_bytes(), windows.next_processing_time()), (empty, None));
+    }
+    Ok(())
+}
+
+#[test]
+fn state_that_is_not_declared_or_cannot_be_is_refused() -> Result {
+    let mut windows = harness(TumblingEventTimeWindows::of(TEN), &["other"])?;
+    windows.push(1, 3)?;
+    let error = windows.watermark(9).expect_err("it is not declared").to_string();
+    assert!(error.contains("call window_state::<u32>(\"own\") in its declare_state"), "{error}");
+    let error =
+        harness(EventTimeSessionWindows::with_gap(TEN), &["own"]).expect_err("they merge").to_string();
+    assert!(error.contains("windows that merge, such as sessions, cannot have state per window"), "{error}");
+    Ok(())
+}
