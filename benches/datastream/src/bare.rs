@@ -9,7 +9,7 @@ use std::thread;
 use hashbrown::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::jobs::{bid, lines};
+use crate::jobs::{any_key, bid, lines};
 
 /// Records that are handed over at once.
 const BATCH: usize = 2048;
@@ -60,6 +60,11 @@ pub fn run(job: &str, parallelism: usize, records: u64) -> u64 {
             move |part, emit| {
                 range(part).for_each(|n| emit(bid(n).auction));
             },
+        ),
+        "key-count" => exchange(
+            parallelism,
+            |key: &u64| xxh3_64(&key.to_le_bytes()),
+            move |part, emit| range(part).for_each(|n| emit(any_key(n))),
         ),
         other => panic!("there is no job {other}"),
     }

@@ -30,6 +30,12 @@ pub fn bid(n: u64) -> Bid {
     Bid { auction, bidder: 1000 + (random >> 16) % 1000, price: random >> 40, date_time: n as i64 / 10 }
 }
 
+/// One of a million keys, each as likely as the others: few of them are in the processor's cache.
+#[inline]
+pub fn any_key(n: u64) -> u64 {
+    mix(n) % 1_000_000
+}
+
 /// Lines of eight words, from a vocabulary of 10,000 in which word r comes with a frequency of about 1/r.
 pub fn lines() -> Vec<String> {
     let word = |n: u64| {

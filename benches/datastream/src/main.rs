@@ -2,11 +2,13 @@
 //!
 //! `cargo run --release [-- RECORDS]` runs all and prints a table: wall and CPU seconds, peak memory, records per CPU-second, and
 //! the ratios to the loop. Ours takes a checkpoint to a directory every ten seconds, and at the end; the others cannot.
+//! `--no-default-features` leaves renoir out. `SET=key=value` is a setting for ours, such as `taskmanager.memory.managed.size=64m`.
 
 mod bare;
 mod jobs;
 mod ours;
 mod report;
+#[cfg(feature = "renoir")]
 mod with_renoir;
 
 #[global_allocator]
@@ -23,6 +25,8 @@ fn main() {
             let run = match engine.as_str() {
                 "ours" => ours::run,
                 "bare" => bare::run,
+                "process" => ours::run_as_process_function,
+                #[cfg(feature = "renoir")]
                 "renoir" => with_renoir::run,
                 other => panic!("there is no engine {other}"),
             };

@@ -9,9 +9,13 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
-use streamkeeper_datastream::{AggregateFunction, StreamExecutionEnvironment};
+use streamkeeper_datastream::state::ValueState;
+use streamkeeper_datastream::{
+    AggregateFunction, Collector, Key, KeyedContext, KeyedProcessFunction, OpenContext, Result,
+    StreamExecutionEnvironment,
+};
 
-use crate::jobs::{bid, lines};
+use crate::jobs::{any_key, bid, lines};
 
 /// Sums one number of each record, so that nothing is optimised away.
 struct Sum<F>(F, Arc<AtomicU64>);
@@ -62,12 +66,50 @@ impl AggregateFunction for Count {
     }
 }
 
+/// Adds up the numbers of a key, as `reduce` does.
+#[derive(Clone)]
+struct Add;
+
+impl<K: Key + Sync> KeyedProcessFunction<K, (K, u64)> for Add {
+    type Out = (K, u64);
+    type State = ValueState<u64>;
+
+    fn open(&mut self, context: &mut OpenContext<'_, K>) -> Result<ValueState<u64>> {
+        context.value_state("sum")
+    }
+
+    fn process_element(
+        &mut self,
+        (key, n): (K, u64),
+        sum: &mut ValueState<u64>,
+        _: &mut KeyedContext<'_, K>,
+        out: &mut Collector<(K, u64)>,
+    ) -> Result {
+        let mut sum = sum.get_or_insert_with(|| 0);
+        *sum += n;
+        out.collect((key, *sum));
+        Ok(())
+    }
+}
+
 pub fn run(job: &str, parallelism: usize, records: u64) -> u64 {
+    run_as(job, parallelism, records, false)
+}
+
+/// With a `KeyedProcessFunction` in the place of `reduce` and `aggregate`.
+pub fn run_as_process_function(job: &str, parallelism: usize, records: u64) -> u64 {
+    run_as(job, parallelism, records, true)
+}
+
+fn run_as(job: &str, parallelism: usize, records: u64, is_process: bool) -> u64 {
     let env = StreamExecutionEnvironment::new();
     env.set("parallelism.default", &parallelism.to_string()).expect("a parallelism");
     let checkpoints = std::env::temp_dir().join(format!("datastream-bench-{}", std::process::id()));
     env.set("execution.checkpointing.dir", &checkpoints.to_string_lossy()).expect("a directory");
     env.enable_checkpointing(Duration::from_secs(10)).expect("an interval");
+    if let Some((key, value)) = std::env::var("SET").unwrap_or_default().split_once('=') {
+        env.set(key, value).expect("a setting");
+    }
     let sum = Arc::new(AtomicU64::new(0));
     let numbers = env.from_sequence(0, records);
     match job {
@@ -76,22 +118,37 @@ pub fn run(job: &str, parallelism: usize, records: u64) -> u64 {
         }
         "word-count" => {
             let lines = Arc::new(lines());
-            numbers
+            let words = numbers
                 .map(move |n| lines[n as usize % lines.len()].clone())
                 .flat_map_with(|line, out| {
                     line.split(' ').for_each(|word| out.collect((word.to_owned(), 1u64)))
                 })
-                .key_by_ref(|(word, _)| word.as_str())
-                .reduce(|(word, a), (_, b)| (word, a + b))
-                .sink_to(Sum(|(_, n): &(String, u64)| *n, sum.clone()));
+                .key_by_ref(|(word, _)| word.as_str());
+            let sink = Sum(|(_, n): &(String, u64)| *n, sum.clone());
+            match is_process {
+                true => words.process(Add).sink_to(sink),
+                false => words.reduce(|(word, a), (_, b)| (word, a + b)).sink_to(sink),
+            };
         }
         "bid-count" => {
-            numbers
-                .map(bid)
-                .map(|bid| bid.auction)
-                .key_by(|auction| *auction)
-                .aggregate(Count)
-                .sink_to(Sum(|(_, n): &(u64, u64)| *n, sum.clone()));
+            let (auctions, sink) =
+                (numbers.map(bid).map(|bid| bid.auction), Sum(|(_, n): &(u64, u64)| *n, sum.clone()));
+            match is_process {
+                true => auctions
+                    .map(|auction| (auction, 1))
+                    .key_by(|(auction, _)| *auction)
+                    .process(Add)
+                    .sink_to(sink),
+                false => auctions.key_by(|auction| *auction).aggregate(Count).sink_to(sink),
+            };
+        }
+        "key-count" => {
+            let keys = numbers.map(|n| (any_key(n), 1u64)).key_by(|(key, _)| *key);
+            let sink = Sum(|(_, n): &(u64, u64)| *n, sum.clone());
+            match is_process {
+                true => keys.process(Add).sink_to(sink),
+                false => keys.reduce(|(key, a), (_, b)| (key, a + b)).sink_to(sink),
+            };
         }
         other => panic!("there is no job {other}"),
     }

@@ -18,19 +18,24 @@ pub fn all(records: u64) {
         "| job | parallelism | engine | wall s | CPU s | peak MiB | M records/CPU-s | CPU to loop | wall to loop |"
     );
     println!("|---|---|---|---|---|---|---|---|---|");
-    for (job, records) in [("map-filter", records * 10), ("word-count", records / 8), ("bid-count", records)]
-    {
+    for (job, records) in [
+        ("map-filter", records * 10),
+        ("word-count", records / 8),
+        ("bid-count", records),
+        ("key-count", records),
+    ] {
         for parallelism in [1, 2] {
-            let mut runs: [Vec<Measured>; 3] = Default::default();
+            let engines = engines(job);
+            let mut runs: Vec<Vec<Measured>> = engines.iter().map(|_| Vec::new()).collect();
             for _ in 0..RUNS {
-                for (engine, runs) in ["bare", "ours", "renoir"].iter().zip(&mut runs) {
+                for ((engine, _), runs) in engines.iter().zip(&mut runs) {
                     runs.push(run(engine, job, parallelism, records));
                 }
             }
-            let [bare, ours, renoir] = runs.map(best);
-            assert_eq!(bare.check, ours.check, "{job}: the loop and ours differ");
-            assert_eq!(bare.check, renoir.check, "{job}: the loop and renoir differ");
-            for (engine, measured) in [("loop", &bare), ("ours", &ours), ("renoir", &renoir)] {
+            let runs: Vec<Measured> = runs.into_iter().map(best).collect();
+            let bare = &runs[0];
+            for ((_, engine), measured) in engines.iter().zip(&runs) {
+                assert_eq!(bare.check, measured.check, "{job}: the loop and {engine} differ");
                 println!(
                     "| {job} | {parallelism} | {engine} | {:.2} | {:.2} | {:.0} | {:.2} | {:.2} | {:.2} |",
                     measured.wall_s,
@@ -43,6 +48,18 @@ pub fn all(records: u64) {
             }
         }
     }
+}
+
+/// Those that have a job, the loop first: what each is called as an argument, and in the table.
+fn engines(job: &str) -> Vec<(&'static str, &'static str)> {
+    let mut engines = vec![("bare", "loop"), ("ours", "ours")];
+    if job != "map-filter" {
+        engines.push(("process", "ours, process function"));
+    }
+    if cfg!(feature = "renoir") && job != "key-count" {
+        engines.push(("renoir", "renoir"));
+    }
+    engines
 }
 
 /// The run with the least CPU: others had more to share the machine with.
