@@ -2,6 +2,8 @@
 //!
 //! This crate is the binary and the facade: [`prelude`] gathers what a program that embeds the engine needs.
 //!
+//! Its features, all on by default, are `connectors`, `sql`, `cluster` and `cli`, the binary; streams need none of them.
+//!
 //! Streams and SQL are parts of one job:
 //!
 //! ```
@@ -31,6 +33,7 @@
 //! ```
 
 /// Structs as rows of tables: the derived [`Record`](derive@record::Record), and rows whose columns are known only at run time.
+#[cfg(feature = "connectors")]
 pub mod record {
     pub use streamkeeper_connectors::record::*;
     /// A struct's fields become the columns of a table:
@@ -100,17 +103,26 @@ pub use streamkeeper_datastream as datastream;
 struct Manual;
 
 pub mod application;
+#[cfg(feature = "cluster")]
 mod doors;
+#[cfg(feature = "cluster")]
 mod host_keeper;
+#[cfg(feature = "cluster")]
 pub mod hosts;
 pub mod interrupt;
+#[cfg(feature = "cluster")]
 pub mod live_config;
+#[cfg(feature = "cluster")]
 pub mod logging;
+#[cfg(feature = "cluster")]
 mod own_znodes;
+#[cfg(feature = "cluster")]
 pub mod roles;
+#[cfg(feature = "cluster")]
 mod secret_key;
 pub mod signals;
 
+#[cfg(feature = "cluster")]
 pub use secret_key::NO_SECRET_KEY;
 
 /// What a program that writes jobs needs: the typed DataStream API, its connectors, a SQL session, and the runtime that runs them.
@@ -130,10 +142,15 @@ pub use secret_key::NO_SECRET_KEY;
 /// ```
 pub mod prelude {
     pub use crate::application::FromArgs;
+    #[cfg(feature = "cluster")]
     pub use crate::live_config::ZooKeeperConfig;
+    #[cfg(feature = "connectors")]
     pub use crate::record::{Changelog, Decimal, Record, Row, RowKind};
+    #[cfg(feature = "connectors")]
     pub use streamkeeper_connectors::FileSource;
+    #[cfg(feature = "connectors")]
     pub use streamkeeper_connectors::kafka::{KafkaSink, KafkaSource};
+    #[cfg(feature = "connectors")]
     pub use streamkeeper_connectors::zookeeper::{ZNode, ZooKeeperSource};
     pub use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus};
     pub use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -144,9 +161,11 @@ pub mod prelude {
     pub use streamkeeper_datastream::window::{
         CountTrigger, EventTimeSessionWindows, GlobalWindows, ProcessWindowFunction,
         ProcessingTimeSessionWindows, PurgingTrigger, SlidingEventTimeWindows, SlidingProcessingTimeWindows,
-        TimeWindow, TumblingEventTimeWindows, TumblingProcessingTimeWindows, WindowContext,
+        TimeWindow, TumblingEventTimeWindows, TumblingProcessingTimeWindows, WindowContext, WindowStates,
     };
     pub use streamkeeper_datastream::*;
+    #[cfg(feature = "sql")]
     pub use streamkeeper_sql::session::{Session, StatementResult};
+    #[cfg(feature = "sql")]
     pub use streamkeeper_table::{StreamTableEnvironment, Table};
 }

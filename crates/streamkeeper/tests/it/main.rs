@@ -6,6 +6,7 @@ mod cli;
 mod clients;
 mod documents;
 mod faker;
+mod features;
 mod files;
 mod find;
 mod gc;
