@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::spill::machine::{self, Limit, kib, number};
 
 /// A process and its machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -31,8 +32,8 @@ const TICKS: u64 = 100;
 impl ProcessStatus {
     fn of_this() -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        let (status, machine) = (read("/proc/self/status"), read("/proc/meminfo"));
-        let (physical_bytes, free_bytes) = memory(&read, &status, &machine);
+        let status = read("/proc/self/status");
+        let Limit { all: physical_bytes, free: free_bytes } = machine::scarcest().unwrap_or_default();
         Self {
             resident_bytes: kib(&status, "VmRSS:"),
             cpu_ms: ticks(&read("/proc/self/stat")) * 1000 / TICKS,
@@ -75,39 +76,6 @@ pub(crate) fn incarnation() -> String {
     streamkeeper_dataflow::job::new_lineage().split_off(24)
 }
 
-/// All memory that the process could have, and what it can still have: of the machine, of its control group (a container's, say) or by its own
-/// limit, whichever is gone first.
-fn memory(read: &impl Fn(&str) -> String, status: &str, machine: &str) -> (u64, u64) {
-    let mut limits = vec![(kib(machine, "MemTotal:"), kib(machine, "MemAvailable:"))];
-    let groups = read("/proc/self/cgroup");
-    let group =
-        groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default().trim_end_matches('/');
-    let of_group = |file: &str| read(&format!("/sys/fs/cgroup{group}/{file}"));
-    if let (Ok(most), Ok(taken)) =
-        (of_group("memory.max").trim().parse(), of_group("memory.current").trim().parse::<u64>())
-    {
-        // Pages of files that nobody uses are given back when memory is needed.
-        let taken = taken.saturating_sub(number(&of_group("memory.stat"), "inactive_file "));
-        limits.push((most, most.saturating_sub(taken)));
-    }
-    let own = number(&read("/proc/self/limits"), "Max address space");
-    if own > 0 {
-        limits.push((own, own.saturating_sub(kib(status, "VmSize:"))));
-    }
-    let share_left = |(all, free): &(u64, u64)| *free as f64 / (*all).max(1) as f64;
-    limits.into_iter().min_by(|one, other| share_left(one).total_cmp(&share_left(other))).unwrap_or_default()
-}
-
-/// The number behind a name.
-fn number(text: &str, name: &str) -> u64 {
-    let value = text.lines().find_map(|line| line.strip_prefix(name));
-    value.and_then(|value| value.split_whitespace().next()?.parse().ok()).unwrap_or(0)
-}
-
-fn kib(text: &str, name: &str) -> u64 {
-    number(text, name) << 10
-}
-
 /// Fields 14 and 15 of `/proc/self/stat`, which follow the name in brackets: time in user and in system mode.
 fn ticks(stat: &str) -> u64 {
     let fields = stat.rsplit(')').next().unwrap_or("").split_whitespace().skip(11).take(2);
@@ -117,26 +85,6 @@ fn ticks(stat: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn memory_is_what_is_gone_first() {
-        let files = |limit: &'static str, most: &'static str| {
-            move |path: &str| match path {
-                "/proc/self/cgroup" => "0::/pod\n".to_owned(),
-                "/proc/self/limits" => format!("Max address space         {limit}   unlimited  bytes\n"),
-                "/sys/fs/cgroup/pod/memory.max" => format!("{most}\n"),
-                "/sys/fs/cgroup/pod/memory.current" => "3000\n".to_owned(),
-                "/sys/fs/cgroup/pod/memory.stat" => "anon 5\ninactive_file 1000\n".to_owned(),
-                _ => String::new(),
-            }
-        };
-        let machine = "MemTotal: 100 kB\nMemAvailable: 60 kB\n";
-        let found = |limit, most| memory(&files(limit, most), "VmSize: 9 kB\n", machine);
-        assert_eq!(found("unlimited", "max"), (100 << 10, 60 << 10));
-        assert_eq!(found("unlimited", "4000"), (4_000, 2_000));
-        assert_eq!(found("10240", "4000"), (10_240, 1_024));
-        assert_eq!(memory(&|_: &str| String::new(), "", ""), (0, 0));
-    }
 
     #[test]
     fn what_linux_says_is_read() {

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use super::Config;
 use super::setting::{Kind, Setting, setting};
-use crate::spill::memory::{StateMemory, part_of_machine};
+use crate::spill::machine::part_of_machine;
+use crate::spill::memory::StateMemory;
 
 const SIZE: &str = "taskmanager.memory.managed.size";
 const FRACTION: &str = "taskmanager.memory.managed.fraction";

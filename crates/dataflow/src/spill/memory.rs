@@ -1,13 +1,23 @@
 //! How much memory the state of a process may take, and who has to give some back.
 //!
-//! Invariant: while all state together is within the limit nobody gives up any, however unevenly it is spread.
+//! Invariants: while all state together is within the limit nobody gives up any, however unevenly it is spread. State that cannot give any back fails its
+//! job before the memory of the process is gone, which would end all jobs there.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use super::machine::{self, Limit, part_of_machine};
+use crate::error::{OperatorError, OperatorResult};
+
 /// What part of a machine's memory state may take unless the configuration says otherwise: as in Flink.
 pub const DEFAULT_FRACTION: f64 = 0.4;
+
+/// State leaves this part of the process's memory to all else: rows on their way, buffers of files.
+const RESERVE_PART: u64 = 16;
+
+/// The system is asked what is left whenever a holder has grown by so much.
+const STEP_BYTES: usize = 4 << 20;
 
 /// Memory for the state of operators that can put some of theirs on disk, and where that is.
 #[derive(Debug)]
@@ -16,6 +26,9 @@ pub struct StateMemory {
     directory: PathBuf,
     used: AtomicUsize,
     holders: AtomicUsize,
+    machine: fn() -> Option<Limit>,
+    /// While state has less, it is not why memory is gone.
+    watched_from: OnceLock<usize>,
 }
 
 static OF_PROCESS: OnceLock<Arc<StateMemory>> = OnceLock::new();
@@ -39,7 +52,29 @@ impl StateMemory {
 
     /// Up to `limit` bytes in memory, the rest below `directory`.
     pub fn new(limit: usize, directory: impl Into<PathBuf>) -> Self {
-        Self { limit, directory: directory.into(), used: AtomicUsize::new(0), holders: AtomicUsize::new(0) }
+        Self {
+            limit,
+            directory: directory.into(),
+            used: AtomicUsize::new(0),
+            holders: AtomicUsize::new(0),
+            machine: machine::scarcest,
+            watched_from: OnceLock::new(),
+        }
+    }
+
+    /// The same on a machine that tells this of its memory: for tests.
+    #[must_use]
+    pub fn on(self, machine: fn() -> Option<Limit>) -> Self {
+        Self { machine, ..self }
+    }
+
+    /// Whether state has so much that it may be why memory is gone: clearly more than its limit, or, if that leaves little for all else, a good part of all.
+    fn is_watched(&self) -> bool {
+        let from = || match (self.machine)().map(|limit| limit.all as usize) {
+            Some(all) if self.limit > all / 2 => all / 4,
+            _ => self.limit.saturating_add(self.limit / 4),
+        };
+        self.used() > STEP_BYTES && self.used() > *self.watched_from.get_or_init(from)
     }
 
     /// That of this process: what it was [configured](Self::configure) with, else the [usual part](DEFAULT_FRACTION) of the machine's memory.
@@ -89,8 +124,16 @@ impl StateMemory {
 pub struct MemoryShare {
     memory: Arc<StateMemory>,
     /// Which all parts of a holder have.
-    holder: Arc<()>,
+    holder: Arc<Holder>,
     used: usize,
+}
+
+/// Bytes of all parts of a holder.
+#[derive(Debug, Default)]
+struct Holder {
+    used: AtomicUsize,
+    /// The least that it had since the system was last asked what is left.
+    checked: AtomicUsize,
 }
 
 impl MemoryShare {
@@ -115,8 +158,64 @@ impl MemoryShare {
     pub fn is_too_large(&mut self, bytes: usize) -> bool {
         // At once, lest the others see both for a moment.
         let more = bytes.wrapping_sub(std::mem::replace(&mut self.used, bytes));
+        self.holder.used.fetch_add(more, Ordering::Relaxed);
         let all = self.memory.used.fetch_add(more, Ordering::Relaxed).wrapping_add(more);
         all > self.memory.limit && bytes > self.part()
+    }
+
+    /// As [`MemoryShare::check`], for each batch: it looks only if the holder has [told](Self::is_too_large) of growth.
+    ///
+    /// # Errors
+    /// When memory is nearly gone.
+    pub fn check_growth(&self, more: usize) -> OperatorResult<()> {
+        let used = self.holder.used.load(Ordering::Relaxed);
+        if used < self.holder.checked.fetch_min(used, Ordering::Relaxed).saturating_add(STEP_BYTES) {
+            return Ok(());
+        }
+        self.holder.checked.store(used, Ordering::Relaxed);
+        self.check(more)
+    }
+
+    /// The holder has given back what it can, and is about to take `more` bytes.
+    ///
+    /// # Errors
+    /// When memory is nearly gone, and it has more than the others; or much, when even less is left.
+    pub fn check(&self, more: usize) -> OperatorResult<()> {
+        let memory = &self.memory;
+        let Some(Limit { all, free }) = memory.is_watched().then(memory.machine).flatten() else {
+            return Ok(());
+        };
+        let (used, reserve) = (self.holder.used.load(Ordering::Relaxed), all / RESERVE_PART);
+        let has_most = used.saturating_mul(memory.holders.load(Ordering::Relaxed)) >= memory.used();
+        // Who has most is to fail first, and who has next to nothing is of no help.
+        let needed = match has_most {
+            true => more as u64 + reserve,
+            false if used as u64 >= reserve / 2 => more as u64 + reserve / 2,
+            false => 0,
+        };
+        if free >= needed {
+            return Ok(());
+        }
+        let advice = match memory.limit {
+            usize::MAX => {
+                "Let state go to disk (state.backend.type is not hashmap, and io.tmp.dirs can be written to)"
+                    .to_owned()
+            }
+            limit if limit >= memory.used() => {
+                "Lower taskmanager.memory.managed.size, so that more goes to disk".to_owned()
+            }
+            _ => format!(
+                "It cannot go to disk, since {} is full or it is needed all at once (docs/operations.md, \"State and memory\"). Make room there",
+                memory.directory.display()
+            ),
+        };
+        Err(OperatorError::fatal(format!(
+            "memory is nearly gone: this operator keeps {} MiB of state and needs more, and {} of {} MiB are left. {advice}, bound it by \
+             table.exec.state.ttl, or give the process more memory",
+            used >> 20,
+            free >> 20,
+            all >> 20
+        )))
     }
 
     /// What each holder may have when all want more; of one that keeps state in several places, what each of these may have.
@@ -129,6 +228,7 @@ impl MemoryShare {
 impl Drop for MemoryShare {
     fn drop(&mut self) {
         self.memory.used.fetch_sub(self.used, Ordering::Relaxed);
+        self.holder.used.fetch_sub(self.used, Ordering::Relaxed);
         if Arc::strong_count(&self.holder) == 1 {
             self.memory.holders.fetch_sub(1, Ordering::Relaxed);
         }
@@ -144,25 +244,6 @@ pub fn vector_bytes<T>(values: &Vec<T>, len: usize) -> usize {
 /// The same of a hash table, which has room for `capacity` entries in so many bytes now. With the old one, which is there until its entries have moved.
 pub fn table_bytes(bytes: usize, capacity: usize, len: usize) -> usize {
     bytes * if len > capacity { 3 } else { 1 }
-}
-
-/// A part of the memory that this process can have: of the machine, or of its container if that has less.
-pub fn part_of_machine(fraction: f64) -> usize {
-    let read = |path: &str| std::fs::read_to_string(path).ok();
-    let machine = read("/proc/meminfo").and_then(|text| {
-        let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-        line.split_whitespace().next()?.parse::<usize>().ok().map(|kib| kib << 10)
-    });
-    let groups = read("/proc/self/cgroup").unwrap_or_default();
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
-    let bytes = |path: String| read(&path).and_then(|text| text.trim().parse::<usize>().ok());
-    // A limit may be that of any group around the process's own; within a container its own group is the root.
-    let around =
-        Path::new(own).ancestors().map(|group| format!("/sys/fs/cgroup{}/memory.max", group.display()));
-    let limits = around.chain(["/sys/fs/cgroup/memory/memory.limit_in_bytes".to_owned()]).filter_map(bytes);
-    // Where neither can be read there is no reason to hold back.
-    let least = limits.chain(machine).min().unwrap_or(usize::MAX);
-    (least as f64 * fraction) as usize
 }
 
 #[cfg(test)]
@@ -196,9 +277,30 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_limit_on_this_machine() {
-        let all = part_of_machine(1.0);
-        assert!((1 << 20..1 << 50).contains(&all), "{all}");
-        assert!(part_of_machine(0.5) <= all / 2 + 1);
+    fn who_takes_the_last_memory_fails_and_a_small_neighbour_goes_on() {
+        const MIB: usize = 1 << 20;
+        static FREE: AtomicUsize = AtomicUsize::new(500 * MIB);
+        let machine = || Some(Limit { all: 1000 << 20, free: FREE.load(Ordering::Relaxed) as u64 });
+        let memory = Arc::new(StateMemory::new(100 * MIB, "/tmp").on(machine));
+        let [mut small, mut large] = [(), ()].map(|()| MemoryShare::new(memory.clone()));
+        let grow = |share: &mut MemoryShare, mib: usize, more: usize| {
+            share.is_too_large(mib * MIB);
+            share.check_growth(more * MIB)
+        };
+        assert_eq!((grow(&mut small, 10, 0), grow(&mut large, 400, 100)), (Ok(()), Ok(())));
+        FREE.store(60 * MIB, Ordering::Relaxed);
+        assert_eq!(grow(&mut small, 20, 20), Ok(()));
+        assert_eq!(grow(&mut large, 400, 100), Ok(()), "it has not grown");
+        let error = grow(&mut large, 410, 100).unwrap_err();
+        assert!(!error.is_recoverable(), "a restart would take the same again");
+        assert!(
+            error.to_string().contains("keeps 410 MiB") && error.to_string().contains("60 of 1000 MiB"),
+            "{error}"
+        );
+        FREE.store(10 * MIB, Ordering::Relaxed);
+        assert_eq!(grow(&mut small, 25, 0), Ok(()), "its end would not help");
+        assert!(grow(&mut small, 35, 0).is_err(), "nothing is left for anybody");
+        drop(large);
+        assert_eq!(grow(&mut small, 40, 0), Ok(()), "state within its limit is not why memory is gone");
     }
 }

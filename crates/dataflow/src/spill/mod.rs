@@ -6,11 +6,12 @@
 //!
 //! Invariants: a key's rows are either in memory or here, in one run. Nothing is left on disk when the process is gone.
 //!
-//! - [`memory`]: how much room there is, and who has to make some
+//! - [`memory`]: how much room there is, and who has to make some; [`machine`]: what the system says of it
 //! - `run`, `filter`, `kept`, `merge`: files, what says that a key is not in one, which rows were taken out, several files as one
 
 mod filter;
 mod kept;
+pub mod machine;
 pub mod memory;
 mod merge;
 mod run;

@@ -10,10 +10,12 @@ use arrow::array::{BooleanArray, RecordBatch};
 use arrow::compute::{SortOptions, filter_record_batch, interleave_record_batch};
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_connectors::schema::Field;
+use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
@@ -26,6 +28,8 @@ use super::spec::SortKey;
 const ROWS: &str = "sort";
 const PASSED: (&str, &str) = ("passed", "BIGINT");
 const OUTPUT_ROWS: usize = 8192;
+/// What a row takes beside itself while all are put in order, if its key is a number.
+const SORTING_BYTES: usize = 56;
 
 /// What [`Sort`] does.
 #[derive(Debug, Clone)]
@@ -53,6 +57,7 @@ pub struct Sort {
     watermark: Timestamp,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,
+    memory: Option<MemoryShare>,
 }
 
 enum Held {
@@ -81,6 +86,7 @@ impl Sort {
             watermark: MIN_WATERMARK,
             share: KeyedShare::default(),
             metrics: Arc::default(),
+            memory: None,
         }
     }
 
@@ -107,6 +113,7 @@ impl Sort {
 
     fn hold(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let end = self.end().map(|end| usize::try_from(end).unwrap_or(usize::MAX));
+        let row_bytes = batch.num_bytes().div_ceil(batch.num_rows().max(1));
         match &mut self.held {
             Held::Changes(changes) => changes.apply(&batch)?,
             Held::Rows { batches, rows, kept } => {
@@ -119,7 +126,14 @@ impl Sort {
                 }
             }
         }
-        Ok(())
+        let rows = match &self.held {
+            Held::Changes(changes) => changes.len(),
+            Held::Rows { rows, .. } => *rows,
+        };
+        let Some(memory) = &mut self.memory else { return Ok(()) };
+        // Nothing of it can go to disk, but others may make room.
+        memory.is_too_large(rows * row_bytes);
+        memory.check_growth(rows * SORTING_BYTES)
     }
 
     /// Emits all that is held.
@@ -258,6 +272,7 @@ impl KeyedStore for Sort {
 impl Operator<RecordBatch, RecordBatch> for Sort {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
+        self.memory = (!self.passes()).then(|| MemoryShare::new(context.memory.clone()));
         if self.spec.changelog {
             self.held = Held::Changes(Box::new(Materialized::new(&self.spec.input)?));
         }

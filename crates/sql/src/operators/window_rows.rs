@@ -193,7 +193,7 @@ impl WindowRows {
         let Some(disk) = &mut self.disk else { return Ok(()) };
         let rests = disk.rests_until.is_some_and(|until| Instant::now() < until);
         if !disk.share.is_too_large(self.bytes) || rests {
-            return Ok(());
+            return disk.share.check_growth(0);
         }
         if disk.spilled.is_empty() {
             tell_of_disk(disk.share.memory());

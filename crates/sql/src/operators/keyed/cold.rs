@@ -182,8 +182,28 @@ impl Cold {
         found.try_for_each(|(at, found)| add(state, states, used, format, at, found))
     }
 
-    /// Puts keys away if there is no room for `more` rows: first those that were not used of late. Some stay, however little room there is.
+    /// Makes room for `more` rows.
+    ///
+    /// # Errors
+    /// When that cannot be done, and the memory of the process is nearly gone.
     pub(super) fn make_room(
+        &mut self,
+        state: &mut impl ByKey,
+        states: &[Declared],
+        used: &mut Used,
+        more: usize,
+    ) -> OperatorResult<()> {
+        self.give_back(state, states, used, more)?;
+        self.share.check_growth(state.bytes(more).saturating_sub(state.bytes(0)))
+    }
+
+    /// Fails if memory has no room for a copy of so many bytes.
+    pub(super) fn check_room(&self, bytes: usize) -> OperatorResult<()> {
+        self.share.check(bytes)
+    }
+
+    /// Puts keys away if there is no room for `more` rows: first those that were not used of late. Some stay, however little room there is.
+    fn give_back(
         &mut self,
         state: &mut impl ByKey,
         states: &[Declared],
@@ -197,7 +217,8 @@ impl Cold {
         // Most of it may be what finds those that were put away.
         let is_little = !self.is_empty() && state.bytes(more) <= self.share.part() / 4;
         let rests = || self.rests_until.is_some_and(|until| Instant::now() < until);
-        if !is_too_large || is_little || state.rows_kept() <= 2 * more || rests() {
+        if !is_too_large || is_little || states[0].keys.is_empty() || state.rows_kept() <= 2 * more || rests()
+        {
             return Ok(());
         }
         let begun = Instant::now();

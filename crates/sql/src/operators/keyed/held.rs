@@ -36,9 +36,7 @@ impl<S: ByKey> Held<S> {
         self.state.clear()?;
         self.states = self.state.states()?;
         self.used.open(context);
-        // What has no key has nothing that could be put away.
-        let cold = || Cold::new(share, context.max_parallelism, &self.states, self.used.ends());
-        self.cold = if self.has_keys() { cold() } else { None };
+        self.cold = Cold::new(share, context.max_parallelism, &self.states, self.used.ends());
         Ok(())
     }
 
@@ -174,6 +172,9 @@ impl<S: ByKey> Held<S> {
         }
         let mut ids = self.state.table().ids();
         ids.retain(|id| since.is_none_or(|since| self.used.is_since(since, *id)));
+        if let Some(cold) = &self.cold {
+            cold.check_room(self.state.bytes(0) / 2 / self.state.table().len().max(1) * ids.len())?;
+        }
         let pieces = ids.chunks(cold::keys_at_once(&self.state));
         let rows = |ids| Ok(super::rows_of(&self.state, at, &self.states[at], ids)?.0.into());
         pieces.map(rows).collect()
