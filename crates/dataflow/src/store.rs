@@ -101,6 +101,33 @@ pub fn captured<B: Batch>(
     })
 }
 
+/// Rows that are read on another thread, and given in parts, since they may not fit in memory together.
+pub type Parts<B> = Box<dyn FnOnce(&mut dyn FnMut(B) -> OperatorResult<()>) -> OperatorResult<()> + Send>;
+
+/// As [`captured`], for such rows.
+pub fn captured_parts<B: Batch>(
+    name: &'static str,
+    fingerprint: String,
+    keys: impl KeySelector<B> + 'static,
+    parts: Parts<B>,
+) -> Captured {
+    Box::new(move |writer, max_parallelism| {
+        if !writer.takes_keyed() {
+            return Ok(());
+        }
+        let mut held = 0;
+        parts(&mut |rows| {
+            held += rows.num_bytes();
+            write_pass(writer, (name, &fingerprint), &keys, vec![rows], max_parallelism)?;
+            if held < PART_BYTES {
+                return Ok(());
+            }
+            held = 0;
+            writer.complete(name)
+        })
+    })
+}
+
 /// Writes all that there is of some key groups.
 fn write_pass<B: Batch>(
     writer: &mut StateWriter<'_>,

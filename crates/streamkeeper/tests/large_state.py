@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Joins, deduplication, running totals, DISTINCT and windows with next to no memory for their state, killed again and again: the rows are those of an
+"""Joins, deduplication, running totals, DISTINCT, windows and keys with very many values, with next to no memory for their state, killed again and again: the rows are those of an
 undisturbed run that has all in memory.
 
     large_state.py BINARY [--kills 8] [--rows 120000] [--s3]
@@ -41,7 +41,15 @@ CREATE TABLE visits (customer STRING, since TIMESTAMP(3), orders BIGINT)
   WITH ('connector' = 'filesystem', 'path' = 'file://{dir}/out/visits', 'format' = 'csv');
 CREATE TABLE again (id BIGINT, next BIGINT)
   WITH ('connector' = 'filesystem', 'path' = 'file://{dir}/out/again', 'format' = 'csv');
+CREATE TABLE reach (class BIGINT, since TIMESTAMP(3), customers BIGINT)
+  WITH ('connector' = 'filesystem', 'path' = 'file://{dir}/out/reach', 'format' = 'csv');
+CREATE TABLE alike (id BIGINT, other BIGINT)
+  WITH ('connector' = 'filesystem', 'path' = 'file://{dir}/out/alike', 'format' = 'csv');
 EXECUTE STATEMENT SET BEGIN
+  INSERT INTO reach SELECT MOD(amount, 2), window_start, COUNT(DISTINCT customer)
+    FROM TABLE(HOP(TABLE orders, DESCRIPTOR(at), INTERVAL '10' MINUTE, INTERVAL '20' MINUTE)) GROUP BY MOD(amount, 2), window_start, window_end;
+  INSERT INTO alike SELECT o.id, p.id FROM orders o JOIN (SELECT id FROM payments WHERE MOD(id, 20000) = 1) p
+    ON MOD(o.amount, 2) = MOD(p.id, 2) AND MOD(o.id + p.id, 100) < 1;
   INSERT INTO paid SELECT o.id, o.customer, p.note FROM orders o JOIN payments p ON o.id = p.id;
   INSERT INTO customers SELECT DISTINCT customer FROM orders;
   INSERT INTO firsts SELECT customer, id, at FROM (

@@ -4,7 +4,11 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::RowBytes;
 use super::run::Run;
+
+/// A page has at most so many blocks of each run.
+const PAGE_BLOCKS: usize = 64;
 
 #[derive(Debug, Clone)]
 pub(super) struct Kept {
@@ -88,6 +92,20 @@ impl Kept {
 
     /// Keeps the rows of these places.
     pub(super) fn retain(&mut self, places: &Range<u64>) -> io::Result<()> {
+        let stays = self.rows_of(places)?;
+        self.gone.fill(0..stays.start);
+        self.gone.fill(stays.end..self.run.rows());
+        Ok(())
+    }
+
+    /// Drops the rows of these places.
+    pub(super) fn remove(&mut self, places: &Range<u64>) -> io::Result<()> {
+        self.gone.fill(self.rows_of(places)?);
+        Ok(())
+    }
+
+    /// The numbers of the rows that some places have.
+    fn rows_of(&self, places: &Range<u64>) -> io::Result<Range<u64>> {
         let mut buffer = Vec::new();
         let mut rows_before = |place| {
             let Some(block) = self.run.find(place, 0) else { return Ok(0) };
@@ -95,11 +113,34 @@ impl Kept {
             let block = self.run.view(&buffer, block, block);
             io::Result::Ok(block.before + block.rows_before(place) as u64)
         };
-        let stays = rows_before(places.start)?..rows_before(places.end)?;
-        self.gone.fill(0..stays.start);
-        self.gone.fill(stays.end..self.run.rows());
-        Ok(())
+        Ok(rows_before(places.start)?..rows_before(places.end)?)
     }
+}
+
+/// Adds the first rows that some runs have of `places` to `into`, in their order, and leaves the places of the others.
+pub(super) fn page(runs: &[Kept], places: &mut Range<u64>, into: &mut RowBytes) -> io::Result<()> {
+    let firsts: Vec<usize> = runs.iter().map(|kept| kept.run.find(places.start, 0).unwrap_or(0)).collect();
+    let ends = runs.iter().zip(&firsts).filter_map(|(kept, first)| kept.run.place_of(first + PAGE_BLOCKS));
+    let end = ends.fold(places.end, u64::min);
+    let mut read = Vec::with_capacity(runs.len());
+    for (kept, first) in runs.iter().zip(firsts) {
+        let Some(last) = kept.run.find(end - 1, first) else { continue };
+        let mut bytes = Vec::new();
+        kept.run.read(first..last + 1, &mut bytes)?;
+        read.push((kept, first..last + 1, bytes));
+    }
+    let mut rows = Vec::new();
+    for (kept, blocks, bytes) in &read {
+        for block in blocks.clone().map(|block| kept.run.view(bytes, blocks.start, block)) {
+            let of_page = block.rows_before(places.start)..block.rows_before(end);
+            let there = of_page.filter(|row| !kept.gone.has(block.before + *row as u64));
+            rows.extend(there.map(|row| (block.place(row), block.row(row))));
+        }
+    }
+    rows.sort_by_key(|(place, _)| *place);
+    rows.into_iter().for_each(|(_, row)| into.push(row));
+    places.start = end;
+    Ok(())
 }
 
 /// A bit for each row.

@@ -7,6 +7,7 @@
 //! Invariants: a key's rows are either in memory or here, in one run. Nothing is left on disk when the process is gone.
 //!
 //! - [`memory`]: how much room there is, and who has to make some; [`machine`]: what the system says of it
+//! - [`wide`]: keys that are too large to go and come as a whole
 //! - `run`, `filter`, `kept`, `merge`: files, what says that a key is not in one, which rows were taken out, several files as one
 
 mod filter;
@@ -15,6 +16,7 @@ pub mod machine;
 pub mod memory;
 mod merge;
 mod run;
+pub mod wide;
 
 use std::io;
 use std::ops::Range;
@@ -25,7 +27,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use self::filter::Filter;
-use self::kept::Kept;
+use self::kept::{Kept, page};
 use self::merge::Merged;
 use self::run::{Run, RunWriter, end_of};
 use crate::error::{OperatorError, OperatorResult};
@@ -90,6 +92,8 @@ struct Merging {
     from: Vec<Arc<Run>>,
     /// Places whose rows were taken out since.
     taken: Vec<u64>,
+    /// Those whose rows were removed.
+    removed: Vec<Range<u64>>,
     is_given_up: Arc<AtomicBool>,
     work: JoinHandle<io::Result<Option<Kept>>>,
 }
@@ -170,10 +174,15 @@ impl Spilled {
     /// # Errors
     /// When a file cannot be read, or is damaged.
     pub fn take(&mut self, places: &[u64], mut each: impl FnMut(&[u8])) -> OperatorResult<()> {
+        self.take_placed(places, |_, row| each(row))
+    }
+
+    /// The same, with the place of each row.
+    fn take_placed(&mut self, places: &[u64], mut each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
         let Self { runs, merging, buffer, .. } = self;
         let mut take = |place: u64, row: &[u8]| {
             merging.iter_mut().for_each(|merging| merging.taken.push(place));
-            each(row);
+            each(place, row);
         };
         let taken = runs.iter_mut().try_for_each(|kept| kept.take(places, buffer, &mut take));
         self.taken(taken)
@@ -195,6 +204,24 @@ impl Spilled {
         let taken = runs.iter_mut().try_for_each(|kept| kept.take_before(until, buffer, &mut take));
         self.taken(taken)?;
         Ok(until == end)
+    }
+
+    /// Adds the first rows of some places to `into`, in their order, and leaves the places of the others. All stay here.
+    fn page(&self, places: &mut Range<u64>, into: &mut RowBytes) -> OperatorResult<()> {
+        page(&self.runs, places, into).map_err(|error| self.failed(&error))
+    }
+
+    /// Drops the rows of some places, to which none are added any more.
+    fn remove(&mut self, places: Range<u64>) -> OperatorResult<()> {
+        let removed = self.runs.iter_mut().try_for_each(|kept| kept.remove(&places));
+        self.merging.iter_mut().for_each(|merging| merging.removed.push(places.clone()));
+        self.taken(removed)
+    }
+
+    /// Drops all rows.
+    fn clear(&mut self) {
+        self.give_up_merging();
+        self.runs.clear();
     }
 
     fn taken(&mut self, taken: io::Result<()>) -> OperatorResult<()> {
@@ -280,14 +307,14 @@ impl Spilled {
         let (from, given_up) = (runs.iter().map(|kept| kept.run.clone()).collect(), is_given_up.clone());
         let ended = self.has_ends.then_some(self.now);
         let work = spawn(move || merged(runs, writer, (ended, turn.unwrap_or_default()), &given_up))?;
-        self.merging = Some(Merging { from, taken: Vec::new(), is_given_up, work });
+        self.merging = Some(Merging { from, taken: Vec::new(), removed: Vec::new(), is_given_up, work });
         Ok(())
     }
 
     /// Takes over runs that have been merged; waits for that if asked.
     fn settle(&mut self, waits: bool) -> io::Result<()> {
         while let Some(merging) = self.merging.take_if(|merging| waits || merging.work.is_finished()) {
-            let Merging { from, mut taken, is_given_up, work } = merging;
+            let Merging { from, mut taken, removed, is_given_up, work } = merging;
             let merged =
                 work.join().map_err(|_| io::Error::other("the thread that merges has panicked"))??;
             let Some(mut merged) = merged else { return Ok(()) };
@@ -298,10 +325,11 @@ impl Spilled {
                     merged.take(&taken, &mut Vec::new(), |_, _| ())?;
                     Ok(Some(merged))
                 })?;
-                self.merging = Some(Merging { from, taken: Vec::new(), is_given_up, work });
+                self.merging = Some(Merging { from, taken: Vec::new(), removed, is_given_up, work });
                 return Ok(());
             }
             merged.take(&taken, &mut self.buffer, |_, _| ())?;
+            removed.iter().try_for_each(|places| merged.remove(places))?;
             self.runs.retain(|kept| !from.iter().any(|run| Arc::ptr_eq(run, &kept.run)));
             if merged.rows() > 0 {
                 self.runs.push(merged);
@@ -395,6 +423,12 @@ impl RowBytes {
         self.ends.is_empty()
     }
 
+    /// Adds a row that consists of two parts.
+    pub fn push_both(&mut self, first: &[u8], second: &[u8]) {
+        self.bytes.extend_from_slice(first);
+        self.push(second);
+    }
+
     /// Each of them.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let starts = std::iter::once(0).chain(self.ends.iter().copied());
@@ -434,6 +468,11 @@ impl Snapshot {
     /// Whether there are no rows.
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
+    }
+
+    /// As [`Spilled::page`].
+    fn page(&self, places: &mut Range<u64>, into: &mut RowBytes) -> OperatorResult<()> {
+        page(&self.runs, places, into).map_err(|error| failed(&self.directory, &error))
     }
 
     /// Gives each row with its place, in the order of places.

@@ -122,7 +122,8 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
     both.add(1_000..2_000, "b");
     let from = both.spilled.runs.iter().map(|kept| kept.run.clone()).collect();
     let work = spawn(|| Err(io::ErrorKind::StorageFull.into())).expect("a thread");
-    both.spilled.merging = Some(Merging { from, taken: Vec::new(), is_given_up: Arc::default(), work });
+    both.spilled.merging =
+        Some(Merging { from, taken: Vec::new(), removed: Vec::new(), is_given_up: Arc::default(), work });
     while both.spilled.merging.as_ref().is_some_and(|merging| !merging.work.is_finished()) {
         std::thread::yield_now();
     }

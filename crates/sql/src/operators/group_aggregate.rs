@@ -14,7 +14,8 @@ use streamkeeper_connectors::schema::to_arrow_schema;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
-use streamkeeper_dataflow::store::KeyedShare;
+use streamkeeper_dataflow::spill::wide::Room;
+use streamkeeper_dataflow::store::{KeyedShare, Parts};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::ROW_KIND;
@@ -235,17 +236,28 @@ impl Groups {
         gone.dedup();
         self.forget(&gone);
     }
-}
 
-impl ByKey for Groups {
-    fn states(&self) -> OperatorResult<Vec<Declared>> {
+    fn layout(&self) -> OperatorResult<Layout> {
         let types = key_types(&self.spec.input, &self.spec.keys);
         let keys = (0..).map(|i| format!("$key{i}")).zip(&types);
         let mut state = keys.map(|(name, t)| ArrowField::new(name, t.clone(), true)).collect::<Vec<_>>();
         state.push(ArrowField::new("$rows", ArrowType::Int64, true));
         let changelog = if self.spec.input_changelog { " of a changelog" } else { "" };
         let head = format!("groups{changelog} by {types:?}:");
-        let layout = Layout::new(head, state, &self.spec.aggregates, self.spec.input_changelog)?;
+        Layout::new(head, state, &self.spec.aggregates, self.spec.input_changelog)
+    }
+
+    /// What the state has of some groups before their aggregates: the keys, and how many rows they have.
+    fn heads(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let mut columns = self.table.key_columns(ids)?;
+        columns.push(Arc::new(Int64Array::from_iter_values(ids.iter().map(|id| self.rows.get(*id)))));
+        Ok(columns)
+    }
+}
+
+impl ByKey for Groups {
+    fn states(&self) -> OperatorResult<Vec<Declared>> {
+        let layout = self.layout()?;
         Ok(vec![Declared {
             name: STATE,
             fingerprint: layout.fingerprint.clone(),
@@ -285,11 +297,21 @@ impl ByKey for Groups {
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         owners.extend(0..ids.len() as u32);
-        let mut columns = self.table.key_columns(ids)?;
-        let rows = ids.iter().map(|id| self.rows.get(*id));
-        columns.push(Arc::new(Int64Array::from_iter_values(rows)));
+        let mut columns = self.heads(ids)?;
         columns.extend(self.aggregates.state(ids)?);
         Ok(columns)
+    }
+
+    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+        self.aggregates.split(room)
+    }
+
+    fn wide_keys(&self) -> Vec<u32> {
+        self.aggregates.wide_groups()
+    }
+
+    fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<Parts<RecordBatch>>> {
+        self.aggregates.wide_rows(ids, &self.heads(ids)?, &self.layout()?)
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {

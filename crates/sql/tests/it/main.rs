@@ -31,6 +31,7 @@ mod reassign;
 mod session;
 mod sort;
 mod upgrade;
+mod wide_keys;
 mod window;
 mod zookeeper;
 mod zookeeper_joins;

@@ -1,5 +1,8 @@
 //! How often each value occurs in a group: MIN and MAX over rows that can be taken back, and COLLECT.
+//!
+//! Invariant: a [wide](super::wide) group has its result in memory. A value comes back from disk before it is counted.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -7,11 +10,15 @@ use arrow::array::{Array, ArrayRef, AsArray, Int64Array, MapArray, StructArray, 
 use arrow::buffer::OffsetBuffer;
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
+use arrow::row::Rows;
+use streamkeeper_dataflow::key_group::hash_bytes;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::spill::wide::{Room, Wide, is_good_part};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{RowCodec, list, list_type, unlist};
+use super::wide::Format;
 use super::{Accumulator, BOXED, ENTRY, row_by_row};
 use crate::expr::equality::in_order;
 
@@ -35,7 +42,14 @@ pub(super) struct Counted {
     /// Bytes that the values have on the heap.
     heap: usize,
     give: Give,
+    wide: Wide,
+    format: Format,
+    /// Of wide groups: no value on disk that occurs is nearer to the extreme than this.
+    bounds: BTreeMap<u32, Box<[u8]>>,
 }
+
+/// Of the values of a wide group this part stays in memory or comes back together: those next to the extreme.
+const NEAR_PART: usize = 8;
 
 fn heap_of(value: &[u8]) -> usize {
     value.len() + BOXED + ENTRY
@@ -43,17 +57,80 @@ fn heap_of(value: &[u8]) -> usize {
 
 impl Counted {
     pub(super) fn new(argument: &ArrowType, give: Give) -> OperatorResult<Self> {
-        Ok(Self { codec: RowCodec::new(argument)?, groups: Vec::new(), heap: 0, give })
+        Ok(Self {
+            codec: RowCodec::new(argument)?,
+            groups: Vec::new(),
+            heap: 0,
+            give,
+            wide: Wide::default(),
+            format: Format::new(std::slice::from_ref(argument), 1)?,
+            bounds: BTreeMap::new(),
+        })
+    }
+
+    /// Encodes values, and has in memory how often their groups have them.
+    fn prepare(&mut self, groups: &[u32], values: &ArrayRef) -> OperatorResult<Rows> {
+        let rows = self.codec.encode(&in_order(values)?)?;
+        if !self.wide.is_empty() {
+            self.bring(groups.iter().zip(&rows).map(|(group, value)| (*group, hash_bytes(value.data()))))?;
+        }
+        Ok(rows)
+    }
+
+    /// Brings back values by their groups and hashes.
+    fn bring(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<()> {
+        let (owners, entries) = self.wide.take(wanted)?;
+        for (group, entry) in owners.into_iter().zip(entries.iter()) {
+            let (counts, value) = self.format.parts(entry);
+            self.step(group, value, counts.sum());
+        }
+        Ok(())
+    }
+
+    /// The order in which values become the result.
+    fn nearness(&self, one: &[u8], other: &[u8]) -> Ordering {
+        if matches!(self.give, Give::Max) { other.cmp(one) } else { one.cmp(other) }
+    }
+
+    /// Brings back the values of a group that are next to the extreme, if its result may be among them.
+    fn refill(&mut self, group: u32) -> OperatorResult<()> {
+        let (Some(bound), Some(extreme)) = (self.bounds.get(&group), self.extreme()) else { return Ok(()) };
+        if extreme(self, group).is_some_and(|result| self.nearness(result, bound).is_le()) {
+            return Ok(());
+        }
+        let most = (self.wide.count(group).min(self.wide.room() / heap_of(bound)) / NEAR_PART).max(1);
+        let mut near: Vec<Box<[u8]>> = Vec::new();
+        let cut = |near: &mut Vec<Box<[u8]>>| {
+            near.sort_unstable_by(|one, other| self.nearness(one, other));
+            near.truncate(most);
+            near.last().cloned()
+        };
+        let mut last: Option<Box<[u8]>> = None;
+        self.wide.read(group, |entry| {
+            let (counts, value) = self.format.parts(entry);
+            if counts.sum::<i64>() > 0 && last.as_ref().is_none_or(|last| self.nearness(value, last).is_lt())
+            {
+                near.push(value.into());
+            }
+            if near.len() == 2 * most {
+                last = cut(&mut near);
+            }
+        })?;
+        match cut(&mut near) {
+            Some(bound) => self.bounds.insert(group, bound),
+            None => self.bounds.remove(&group),
+        };
+        self.bring(near.iter().map(|value| (group, hash_bytes(value))))
     }
 
     fn add(&mut self, groups: &[u32], values: &ArrayRef, count: impl Fn(usize) -> i64) -> OperatorResult<()> {
-        let rows = self.codec.encode(&in_order(values)?)?;
+        let rows = self.prepare(groups, values)?;
         for (row, group) in groups.iter().enumerate() {
             if values.is_valid(row) {
                 self.step(*group, rows.row(row).data(), count(row));
             }
         }
-        Ok(())
+        if self.bounds.is_empty() { Ok(()) } else { groups.iter().try_for_each(|group| self.refill(*group)) }
     }
 
     fn step(&mut self, group: u32, value: &[u8], count: i64) {
@@ -104,18 +181,73 @@ impl Accumulator for Counted {
     }
 
     fn reset(&mut self, group: u32) {
+        self.wide.forget(group);
+        self.bounds.remove(&group);
         let gone = std::mem::take(&mut self.groups[group as usize]);
         self.heap -= gone.keys().map(|value| heap_of(value)).sum::<usize>();
     }
 
     fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
         groups.apply(&mut self.groups);
+        self.wide.renumber(groups);
+        let bounds = std::mem::take(&mut self.bounds).into_iter();
+        self.bounds = bounds.filter_map(|(group, bound)| Some((groups.get(group)?, bound))).collect();
         self.heap = self.groups.iter().flat_map(BTreeMap::keys).map(|value| heap_of(value)).sum();
         Ok(())
     }
 
     fn bytes(&self, groups: usize) -> usize {
-        vector_bytes(&self.groups, groups) + self.heap
+        vector_bytes(&self.groups, groups) + self.heap + self.wide.bytes()
+    }
+
+    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+        if self.extreme().is_none() {
+            return Ok(false);
+        }
+        let (mut entries, mut cuts, mut all) = (Vec::new(), Vec::new(), self.groups.len());
+        for (group, held) in (0u32..).zip(&self.groups) {
+            all += held.len();
+            if held.len() < room.least_entries() {
+                continue;
+            }
+            // The last value that stays.
+            let (present, stay) =
+                (held.iter().filter(|(_, count)| **count > 0), held.len().div_ceil(NEAR_PART));
+            let last = match self.give {
+                Give::Max => present.rev().take(stay).last(),
+                _ => present.take(stay).last(),
+            };
+            let Some((last, _)) = last else { continue };
+            let far = held.iter().filter(|(value, _)| self.nearness(value, last).is_gt());
+            entries.extend(far.map(|(value, count)| (group, hash_bytes(value), (value.as_ref(), *count))));
+            cuts.push((group, last.clone()));
+        }
+        if !is_good_part(entries.len(), all) {
+            return Ok(false);
+        }
+        self.wide.prepare(room);
+        self.wide.put(entries, |values, out| {
+            values.iter().for_each(|(value, count)| out.push_both(&count.to_le_bytes(), value));
+            Ok(())
+        })?;
+        for (group, last) in cuts {
+            let mut held = std::mem::take(&mut self.groups[group as usize]);
+            let mut freed = 0;
+            held.retain(|value, _| {
+                let stays = self.nearness(value, &last).is_le();
+                freed += if stays { 0 } else { heap_of(value) };
+                stays
+            });
+            (self.groups[group as usize], self.heap) = (held, self.heap - freed);
+            if self.bounds.get(&group).is_none_or(|bound| self.nearness(&last, bound).is_lt()) {
+                self.bounds.insert(group, last);
+            }
+        }
+        Ok(true)
+    }
+
+    fn wide(&self) -> Option<(&Wide, Format)> {
+        Some((&self.wide, self.format.clone()))
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
@@ -172,12 +304,13 @@ impl Accumulator for Counted {
             return row_by_row(self, groups, args, steps);
         };
         let values = &args[0];
-        let rows = self.codec.encode(&in_order(values)?)?;
+        let rows = self.prepare(groups, values)?;
         let mut results = Vec::with_capacity(groups.len());
         for (row, group) in groups.iter().enumerate() {
             let step = steps.map_or(1, |steps| steps[row]);
             if step != 0 && values.is_valid(row) {
                 self.step(*group, rows.row(row).data(), i64::from(step));
+                self.refill(*group)?;
             }
             results.push(extreme(self, *group).map(Box::<[u8]>::from));
         }

@@ -1,7 +1,7 @@
 //! DISTINCT: which values have come to which group, and how often.
 //!
 //! Invariant: a value counts in its group from its first occurrence until the last one is taken back. Calls that share the values, with
-//! filters of their own, each have their own occurrences.
+//! filters of their own, each have their own occurrences. A value of a [wide](super::wide) group comes back from disk before it is counted.
 
 use std::sync::Arc;
 
@@ -9,12 +9,14 @@ use arrow::array::{ArrayRef, AsArray, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::spill::wide::{Room, Wide, is_good_part};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::owned::Owned;
 use super::rows::{list, list_type, unlist};
 use super::take_all;
-use crate::operators::keys::GroupTable;
+use super::wide::Format;
+use crate::operators::keys::{GroupTable, hash_columns};
 
 /// Pairs that are taken over at a time when groups are numbered anew.
 const PAIRS: usize = 1 << 16;
@@ -31,15 +33,17 @@ pub(super) struct Values {
     groups: usize,
     /// The pairs of the rows that are being taken in.
     rows: Vec<u32>,
+    pub(super) wide: Wide,
 }
 
 /// The values of some groups, one group after the other.
 pub(super) struct Held {
     /// Where those of each group end.
-    ends: Vec<usize>,
-    args: Vec<ArrayRef>,
+    pub(super) ends: Vec<usize>,
+    pub(super) args: Vec<ArrayRef>,
     /// How often each occurs, call by call.
-    counts: Vec<i64>,
+    pub(super) counts: Vec<i64>,
+    pub(super) calls: usize,
 }
 
 impl Values {
@@ -52,6 +56,7 @@ impl Values {
             by_group: Owned::default(),
             groups: 0,
             rows: Vec::new(),
+            wide: Wide::default(),
         })
     }
 
@@ -72,17 +77,86 @@ impl Values {
         self.pairs.bytes(more)
             + vector_bytes(&self.counts, pairs * self.calls)
             + self.by_group.bytes(groups, pairs)
+            + self.wide.bytes()
     }
 
     /// Takes in rows, which are then [counted](Self::count) by each call and [let go](Self::forget).
     pub(super) fn take_in(&mut self, groups: &[u32], args: &[ArrayRef]) -> OperatorResult<()> {
+        let mut rows = std::mem::take(&mut self.rows);
+        self.intern(groups, args, &mut rows)?;
+        self.rows = rows;
+        if self.wide.is_empty() {
+            return Ok(());
+        }
+        let mut hashes = Vec::new();
+        hash_columns(args, groups.len(), &mut hashes)?;
+        let is_new = |row: &usize| self.occurrences(self.rows[*row]).iter().all(|count| *count == 0);
+        let wanted: Vec<_> = (0..groups.len()).filter(is_new).map(|row| (groups[row], hashes[row])).collect();
+        let (owners, entries) = self.wide.take(wanted.into_iter())?;
+        if owners.is_empty() {
+            return Ok(());
+        }
+        let ((args, counts), mut pairs) = (self.format()?.read(&entries)?, Vec::new());
+        self.intern(&owners, &args, &mut pairs)?;
+        for ((pair, group), counts) in pairs.into_iter().zip(owners).zip(counts.chunks(self.calls)) {
+            self.counts[pair as usize * self.calls..][..self.calls].copy_from_slice(counts);
+            self.by_group.add(group, pair);
+        }
+        Ok(())
+    }
+
+    fn intern(&mut self, groups: &[u32], args: &[ArrayRef], pairs: &mut Vec<u32>) -> OperatorResult<()> {
         let mut keys: Vec<ArrayRef> =
             vec![Arc::new(groups.iter().map(|group| i64::from(*group)).collect::<Int64Array>())];
         keys.extend_from_slice(args);
-        self.pairs.intern(&keys, groups.len(), &mut self.rows)?;
+        self.pairs.intern(&keys, groups.len(), pairs)?;
         self.counts.resize(self.pairs.capacity() * self.calls, 0);
         self.by_group.grow(self.groups, self.pairs.capacity());
         Ok(())
+    }
+
+    /// How its values are written to disk.
+    pub(super) fn format(&self) -> OperatorResult<Format> {
+        Format::new(&self.args, self.calls)
+    }
+
+    /// Puts the values of wide groups on disk, if they are a good part of all. Their order is lost by that.
+    pub(super) fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+        let is_wide = |group: &u32| {
+            self.wide.has(*group) || self.by_group.of(*group).nth(room.least_entries() - 1).is_some()
+        };
+        let groups = (0..self.groups as u32).filter(is_wide);
+        let mut pairs: Vec<u32> = groups.flat_map(|group| self.by_group.of(group)).collect();
+        if !is_good_part(pairs.len(), self.pairs.len() + self.groups) {
+            return Ok(false);
+        }
+        pairs.sort_unstable();
+        let (mut entries, mut hashes) = (Vec::with_capacity(pairs.len()), Vec::new());
+        for pairs in pairs.chunks(PAIRS) {
+            let keys = self.pairs.key_columns(pairs)?;
+            hash_columns(&keys[1..], pairs.len(), &mut hashes)?;
+            let groups = keys[0].as_primitive::<Int64Type>().values().iter();
+            entries.extend(
+                groups.zip(&hashes).zip(pairs).map(|((group, hash), pair)| (*group as u32, *hash, *pair)),
+            );
+        }
+        let (format, calls, mut counts) = (self.format()?, self.calls, Vec::new());
+        self.wide.prepare(room);
+        self.wide.put(entries, |pairs, out| {
+            let values = format.converter.convert_columns(&self.pairs.key_columns_from(1, pairs)?)?;
+            for (pair, value) in pairs.iter().zip(&values) {
+                counts.clear();
+                counts.extend(
+                    self.counts[*pair as usize * calls..][..calls]
+                        .iter()
+                        .flat_map(|count| count.to_le_bytes()),
+                );
+                out.push_both(&counts, value.data());
+            }
+            Ok(())
+        })?;
+        self.drop_all(pairs);
+        Ok(true)
     }
 
     /// Counts the rows for a call: `picked` of those taken in, or all. What each does to its group: with 1 a value comes, with -1 it goes.
@@ -130,7 +204,11 @@ impl Values {
     }
 
     pub(super) fn reset(&mut self, group: u32) {
-        let mut pairs = self.by_group.of(group).collect::<Vec<_>>();
+        self.wide.forget(group);
+        self.drop_all(self.by_group.of(group).collect());
+    }
+
+    fn drop_all(&mut self, mut pairs: Vec<u32>) {
         for pair in &pairs {
             self.counts[*pair as usize * self.calls..][..self.calls].fill(0);
         }
@@ -138,6 +216,7 @@ impl Values {
     }
 
     pub(super) fn renumber(&mut self, groups: &Renumbering) -> OperatorResult<()> {
+        self.wide.renumber(groups);
         // A pair begins with its group, so that those that stay become other pairs.
         let mut pairs = pairs_of(&self.args)?;
         let mut by_group = Owned::default();
@@ -178,21 +257,23 @@ impl Values {
         }
         let mut counts = Vec::with_capacity(pairs.len() * self.calls);
         pairs.iter().for_each(|pair| counts.extend_from_slice(self.occurrences(*pair)));
-        Ok(Held { ends, args: self.pairs.key_columns_from(1, &pairs)?, counts })
+        Ok(Held { ends, args: self.pairs.key_columns_from(1, &pairs)?, counts, calls: self.calls })
     }
+}
 
+impl Held {
     /// The values of the groups for a call, and how often each occurs.
-    pub(super) fn state(&self, call: usize, held: &Held) -> OperatorResult<Vec<ArrayRef>> {
-        let count = |row: usize| held.counts[row * self.calls + call];
-        let (mut rows, mut lengths, mut begin) = (Vec::new(), Vec::with_capacity(held.ends.len()), 0);
-        for end in &held.ends {
+    pub(super) fn state(&self, call: usize) -> OperatorResult<Vec<ArrayRef>> {
+        let count = |row: usize| self.counts[row * self.calls + call];
+        let (mut rows, mut lengths, mut begin) = (Vec::new(), Vec::with_capacity(self.ends.len()), 0);
+        for end in &self.ends {
             let before = rows.len();
             rows.extend((begin..*end).filter(|row| count(*row) != 0).map(|row| row as u32));
             begin = *end;
             lengths.push(rows.len() - before);
         }
         let counts = rows.iter().map(|row| count(*row as usize)).collect::<Int64Array>();
-        let args = if rows.len() == begin { held.args.clone() } else { take_all(&held.args, rows)? };
+        let args = if rows.len() == begin { self.args.clone() } else { take_all(&self.args, rows)? };
         let mut columns = Vec::with_capacity(args.len() + 1);
         for values in args {
             columns.push(list(values, lengths.iter().copied())?);
@@ -207,7 +288,7 @@ fn pairs_of(args: &[ArrowType]) -> OperatorResult<GroupTable> {
     GroupTable::new(&types)
 }
 
-/// What [`Values::state`] gave for `groups`: for each value its group, itself, and how often it occurs.
+/// What [`Held::state`] gave for `groups`: for each value its group, itself, and how often it occurs.
 pub(super) fn read(
     groups: &[u32],
     state: &[ArrayRef],

@@ -84,7 +84,11 @@ impl Layout {
         };
         let found: Vec<Option<Range<usize>>> =
             our_calls.iter().map(|call| find(&their_calls, call, self.before())).collect();
-        Ok(Box::new(restored.rows(name, written)?.map(move |rows| layout.adapt(&rows?, &found))))
+        Ok(Box::new(
+            restored
+                .rows::<RecordBatch>(name, written)?
+                .map(move |rows| layout.adapt(rows?.columns(), &found)),
+        ))
     }
 
     /// How many columns come before those of the functions.
@@ -93,11 +97,15 @@ impl Layout {
     }
 
     /// Rows of another layout; `found` are the columns there of each call, of which a new one begins empty.
-    fn adapt(&self, rows: &RecordBatch, found: &[Option<Range<usize>>]) -> OperatorResult<RecordBatch> {
-        let mut columns = rows.columns()[..self.before().min(rows.num_columns())].to_vec();
-        let first = UInt32Array::from(vec![0; rows.num_rows()]);
+    pub(super) fn adapt(
+        &self,
+        rows: &[ArrayRef],
+        found: &[Option<Range<usize>>],
+    ) -> OperatorResult<RecordBatch> {
+        let mut columns = rows[..self.before().min(rows.len())].to_vec();
+        let first = UInt32Array::from(vec![0; rows.first().map_or(0, |column| column.len())]);
         for ((_, empty), found) in self.calls.iter().zip(found) {
-            match found.clone().and_then(|found| rows.columns().get(found)) {
+            match found.clone().and_then(|found| rows.get(found)) {
                 Some(known) => columns.extend_from_slice(known),
                 None => {
                     for column in empty {

@@ -2,7 +2,7 @@
 //!
 //! - [`table`]: the functions, a row each; [`types`]: which type a result has
 //! - [`sum`], [`extreme`], [`ordered`], [`counted`], [`variance`], [`percentile`], [`bitmap`]: what computes them; [`of_user`]: those of users
-//! - [`distinct`]: the values that DISTINCT has seen, before any of them; [`owned`]: those of a group
+//! - [`distinct`]: the values that DISTINCT has seen, before any of them; [`owned`]: those of a group; [`wide`]: those on disk
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows that a call takes
 //! - [`layout`]: their state in a checkpoint, also of one that had other calls
 //!
@@ -25,6 +25,7 @@ mod sum;
 pub(crate) mod table;
 mod types;
 mod variance;
+mod wide;
 
 use std::fmt::Write as _;
 
@@ -33,6 +34,7 @@ use arrow::compute::kernels::cmp::not_distinct;
 use arrow::compute::{concat, take, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::wide::{Room, Wide};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use self::distinct::Values;
@@ -65,6 +67,17 @@ pub(crate) trait Accumulator: Send {
 
     /// How much memory so many groups take, with what their values have on the heap.
     fn bytes(&self, groups: usize) -> usize;
+
+    /// Puts values of wide groups on disk, if they are a good part of all; false: they are not.
+    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+        let _ = room;
+        Ok(false)
+    }
+
+    /// What is on disk by that, and no part of [`Accumulator::state`].
+    fn wide(&self) -> Option<(&Wide, wide::Format)> {
+        None
+    }
 
     /// The results of some groups.
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
@@ -384,7 +397,7 @@ impl Aggregates {
         let held = held.collect::<OperatorResult<Vec<_>>>()?;
         let state = |call: &Call| match call.distinct {
             None => call.accumulator.state(groups),
-            Some((at, number)) => self.distinct[at].values.state(number, &held[at]),
+            Some((at, number)) => held[at].state(number),
         };
         self.calls.iter().map(state).collect()
     }

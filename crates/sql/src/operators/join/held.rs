@@ -8,6 +8,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int32Array, RecordBatch};
+use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
 use foldhash::quality::RandomState;
 use hashbrown::HashTable;
@@ -97,14 +98,54 @@ impl Held {
 
     /// What a checkpoint has of the rows: each with a number, where these are kept.
     pub(crate) fn declared(&self) -> Declared {
-        let schema = to_arrow_schema(&self.columns);
         Declared {
             name: self.name,
             fingerprint: fingerprint(&self.columns, &self.keys),
             keys: self.keys.clone(),
-            schema: if self.counts { RowStore::stored_schema(&schema) } else { schema },
+            schema: self.stored_schema(),
             layout: None,
         }
+    }
+
+    /// The columns of these rows.
+    pub(crate) fn stored_schema(&self) -> SchemaRef {
+        let schema = to_arrow_schema(&self.columns);
+        if self.counts { RowStore::stored_schema(&schema) } else { schema }
+    }
+
+    /// Adds such rows behind those that their keys have; the answer is their slots.
+    pub(crate) fn restore(
+        &mut self,
+        stored: RecordBatch,
+        key: impl Fn(usize) -> u32,
+    ) -> OperatorResult<Vec<u32>> {
+        let (rows, associations) = self.split(stored)?;
+        let content = self.content(&rows)?;
+        let slots = self.add(rows)?;
+        for (row, slot) in slots.iter().enumerate() {
+            self.link(*slot, key(row), content.get(row).copied(), associations[row]);
+        }
+        Ok(slots)
+    }
+
+    /// Takes the rows of a key out of its list, so that others can come before them; the answer is for [`Held::attach`].
+    pub(crate) fn detach(&mut self, key: u32) -> (u32, u32) {
+        std::mem::replace(&mut self.ends[key as usize], (NO_ROW, NO_ROW))
+    }
+
+    /// Puts them behind those that it has now; the answer is their slots.
+    pub(crate) fn attach(&mut self, key: u32, ends: (u32, u32)) -> Vec<u32> {
+        if ends.0 == NO_ROW {
+            return Vec::new();
+        }
+        let (first, last) = std::mem::replace(&mut self.ends[key as usize], ends);
+        let slots = self.of_key(key).collect();
+        if first != NO_ROW {
+            self.ends[key as usize].0 = first;
+            self.links[last as usize].1 = ends.0;
+            self.links[ends.0 as usize].0 = last;
+        }
+        slots
     }
 
     /// All rows for a checkpoint, each with its number in `numbers`, by slot; `None`: with that which it was linked with.
@@ -294,7 +335,7 @@ impl Held {
     pub(crate) fn clear_key(&mut self, key: u32) {
         let slots: Vec<u32> = self.of_key(key).collect();
         for slot in slots {
-            // Equal rows have one key, so that all of them go.
+            // Equal rows have one key, so that all of them go; those that are detached came before, and are below.
             if let Some(index) = &mut self.index {
                 index.pop(index.hashes[slot as usize]);
             }

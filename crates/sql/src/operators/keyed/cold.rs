@@ -12,6 +12,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
+use streamkeeper_dataflow::spill::wide::Room;
 use streamkeeper_dataflow::spill::{RowBytes, Spilled, place};
 use streamkeeper_dataflow::store::{Captured, Spill, captured_spilled};
 use streamkeeper_dataflow::time::Timestamp;
@@ -202,7 +203,7 @@ impl Cold {
         self.share.check(bytes)
     }
 
-    /// Puts keys away if there is no room for `more` rows: first those that were not used of late. Some stay, however little room there is.
+    /// Puts state on disk if there is no room for `more` rows. Some stays, however little room there is.
     fn give_back(
         &mut self,
         state: &mut impl ByKey,
@@ -215,49 +216,89 @@ impl Cold {
         let memory = self.share.memory();
         used.is_tight = memory.used() > memory.limit() / 4;
         // Most of it may be what finds those that were put away.
-        let is_little = !self.is_empty() && state.bytes(more) <= self.share.part() / 4;
+        let is_little = || !self.is_empty() && state.bytes(more) <= self.share.part() / 4;
         let rests = || self.rests_until.is_some_and(|until| Instant::now() < until);
-        if !is_too_large || is_little || states[0].keys.is_empty() || state.rows_kept() <= 2 * more || rests()
-        {
+        if !is_too_large || is_little() || rests() {
             return Ok(());
         }
-        let begun = Instant::now();
-        let mut ids = state.table().ids();
-        ids.retain(|id| !state.is_bound(*id));
-        let (mut first, others): (Vec<u32>, Vec<u32>) = ids.iter().partition(|id| !used.is_recent(**id));
-        first.extend(others);
-        first.truncate(ids.len().div_ceil(2));
-        used.begin();
-        if first.is_empty() {
-            self.rests_until = Some(Instant::now() + REST * begun.elapsed());
-            return Ok(());
-        }
-        if self.is_empty() {
-            tell_of_disk(self.share.memory());
-        }
-        match self.put_away(state, states, used, &first) {
+        let (begun, is_first) = (Instant::now(), self.is_empty() && state.wide_keys().is_empty());
+        let put_away = match state.split(&Room { directory: memory.directory(), bytes: self.share.part() }) {
+            Ok(false) => self.put_keys_away(state, states, used, more),
+            split => split,
+        };
+        let is_relieved = match put_away {
             // There may be room in memory still.
             Err(error) if error.is_recoverable() => {
                 notice::warn(format_args!("{error}. It stays in memory until the disk takes it"));
                 self.rests_until = Some(Instant::now() + PAUSE);
                 return Ok(());
             }
+            Ok(true) => {
+                if is_first {
+                    tell_of_disk(self.share.memory());
+                }
+                self.shrink(state, states, used, more)? || self.needs(state, more) <= before / 8 * 7
+            }
             put_away => put_away?,
+        };
+        if !is_relieved {
+            self.rests_until = Some(Instant::now() + REST * begun.elapsed());
         }
+        Ok(())
+    }
+
+    /// Puts half of the keys away, first those that were not used of late; false: none can go.
+    fn put_keys_away(
+        &mut self,
+        state: &mut impl ByKey,
+        states: &[Declared],
+        used: &mut Used,
+        more: usize,
+    ) -> OperatorResult<bool> {
+        if states[0].keys.is_empty() || state.rows_kept() <= 2 * more {
+            return Ok(false);
+        }
+        let (mut ids, wide) = (state.table().ids(), wide_keys(state));
+        ids.retain(|id| !state.is_bound(*id) && wide.binary_search(id).is_err());
+        let (mut first, others): (Vec<u32>, Vec<u32>) = ids.iter().partition(|id| !used.is_recent(**id));
+        first.extend(others);
+        first.truncate(ids.len().div_ceil(2));
+        used.begin();
+        if first.is_empty() {
+            return Ok(false);
+        }
+        self.put_away(state, states, used, &first)?;
         // They are here still.
         used.note_gone(state.table_mut())?;
         state.table_mut().remember_gone(false);
         state.forget(&first);
         state.table_mut().remember_gone(used.turn > 0);
-        // Tables do not shrink: if others need what they have grown to, they are made anew for the keys that stay.
-        if self.share.is_too_large(self.needs(state, more)) {
-            rebuild(state, states, used)?;
-            let after = self.needs(state, more);
-            if self.share.is_too_large(after) && after > before / 8 * 7 {
-                self.rests_until = Some(Instant::now() + REST * begun.elapsed());
-            }
+        Ok(true)
+    }
+
+    /// Tables do not shrink: if others need what they have grown to, they are made anew for the keys that stay. The answer is whether there is room now.
+    fn shrink(
+        &mut self,
+        state: &mut impl ByKey,
+        states: &[Declared],
+        used: &mut Used,
+        more: usize,
+    ) -> OperatorResult<bool> {
+        if !self.share.is_too_large(self.needs(state, more)) {
+            return Ok(true);
         }
-        Ok(())
+        used.note_gone(state.table_mut())?;
+        if state.wide_keys().is_empty() {
+            rebuild(state, states, used)?;
+        } else {
+            // A wide key cannot be made of the rows in memory.
+            let all = KeptKeyGroups::new(0..self.max_parallelism, self.max_parallelism);
+            let keys = state.table_mut().retain(&all)?;
+            state.table_mut().remember_gone(used.turn > 0);
+            used.renumber(&keys);
+            state.renumber(&keys)?;
+        }
+        Ok(!self.share.is_too_large(self.needs(state, more)))
     }
 
     /// With room for the copy that a checkpoint takes of what is in memory.
@@ -381,6 +422,14 @@ pub(crate) fn tell_of_disk(memory: &StateMemory) {
     ));
 }
 
+/// [`ByKey::wide_keys`] in their order, each once.
+pub(super) fn wide_keys(state: &impl ByKey) -> Vec<u32> {
+    let mut keys = state.wide_keys();
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
 /// So many that their rows are not much more than a piece.
 pub(super) fn keys_at_once(state: &impl ByKey) -> usize {
     let keys = state.table().len();
@@ -432,7 +481,6 @@ fn rebuild(state: &mut impl ByKey, states: &[Declared], used: &mut Used) -> Oper
             stays.push((at, rows, marks));
         }
     }
-    used.note_gone(state.table_mut())?;
     state.clear()?;
     state.table_mut().remember_gone(used.turn > 0);
     stays.into_iter().try_for_each(|rows| come_back(state, states, used, rows))?;

@@ -1,6 +1,6 @@
 //! What is kept by key, in memory or on disk.
 //!
-//! Invariant: each key is either in the operator's table or on disk.
+//! Invariant: each key is either in the operator's table or on disk. A wide one is in the table, whatever it has on disk.
 
 use arrow::array::{Array, ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
@@ -8,13 +8,13 @@ use streamkeeper_dataflow::checkpoint::increment::Begun;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::Captured;
+use streamkeeper_dataflow::store::{Captured, captured_parts};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, Cold};
 use super::{ByKey, Declared, Used};
 use crate::operators::join::row_store::CapturedChunk;
-use crate::operators::keys::{NO_GROUP, key_columns};
+use crate::operators::keys::{HashKeys, NO_GROUP, key_columns};
 
 /// See the module.
 pub(crate) struct Held<S> {
@@ -122,10 +122,12 @@ impl<S: ByKey> Held<S> {
         for ids in self.state.table().ids().chunks(cold::keys_at_once(&self.state)) {
             each(super::rows_of(&self.state, 0, &self.states[0], ids)?.0)?;
         }
+        let wide = self.state.wide_rows(0, &cold::wide_keys(&self.state))?;
+        wide.into_iter().try_for_each(|parts| parts(&mut each))?;
         self.read_disk(each)
     }
 
-    /// Those of its rows that are on disk.
+    /// Those of the keys that are on disk.
     pub(crate) fn read_disk(
         &self,
         mut each: impl FnMut(RecordBatch) -> OperatorResult<()>,
@@ -144,6 +146,7 @@ impl<S: ByKey> Held<S> {
             cold.retain(kept)?;
         }
         let keys = self.state.table_mut().retain(kept)?;
+        self.used.forget_gone(u32::MAX);
         self.used.renumber(&keys);
         self.state.renumber(&keys)
     }
@@ -181,7 +184,22 @@ impl<S: ByKey> Held<S> {
     }
 
     /// The same of those on disk, of all states.
-    pub(crate) fn rows_on_disk(&self, since: Option<u32>) -> Option<Captured> {
-        self.cold.as_ref()?.captured(&self.states, &self.used, since)
+    pub(crate) fn rows_on_disk(&self, since: Option<u32>) -> OperatorResult<Vec<Captured>> {
+        let mut all = Vec::from_iter(
+            self.cold.as_ref().and_then(|cold| cold.captured(&self.states, &self.used, since)),
+        );
+        let mut wide = cold::wide_keys(&self.state);
+        wide.retain(|id| since.is_none_or(|since| self.used.is_since(since, *id)));
+        for (at, Declared { name, fingerprint, keys, .. }) in
+            self.states.iter().enumerate().filter(|_| !wide.is_empty())
+        {
+            let parts = self.state.wide_rows(at, &wide)?.into_iter();
+            all.extend(
+                parts.map(|parts| {
+                    captured_parts(name, fingerprint.clone(), HashKeys::new(keys.clone()), parts)
+                }),
+            );
+        }
+        Ok(all)
     }
 }

@@ -28,8 +28,9 @@ use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::spill::wide::Room;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore, Parts};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 pub(crate) use self::cold::tell_of_disk;
@@ -143,6 +144,29 @@ pub trait ByKey {
     fn is_bound(&self, id: u32) -> bool {
         let _ = id;
         false
+    }
+
+    /// Puts on disk what [wide keys](streamkeeper_dataflow::spill::wide) keep, if that is a good part of all; false: it is not.
+    ///
+    /// # Errors
+    /// When the disk does not take it.
+    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+        let _ = room;
+        Ok(false)
+    }
+
+    /// The keys that have entries on disk by that, in any order, maybe more than once. They stay in memory, and [`ByKey::rows`] has only the rest of them.
+    fn wide_keys(&self) -> Vec<u32> {
+        Vec::new()
+    }
+
+    /// What some of them have on disk, as more rows of a state.
+    ///
+    /// # Errors
+    /// When a key cannot be read.
+    fn wide_rows(&self, state: usize, ids: &[u32]) -> OperatorResult<Vec<Parts<RecordBatch>>> {
+        let _ = (state, ids);
+        Ok(Vec::new())
     }
 
     /// The event time at which something is due of a key though no row comes for it: then it has to be in memory.
@@ -353,7 +377,7 @@ impl<S: ByKey> KeyedStore for Keyed<S> {
             let rows = held.rows(at, since)?;
             all.push(captured(declared.name, declared.fingerprint.clone(), &declared.keys, rows));
         }
-        all.extend(held.rows_on_disk(since));
+        all.extend(held.rows_on_disk(since)?);
         if let Some(since) = since {
             let schema = gone_schema(&held.states);
             let gone = held.used.gone_since(since);

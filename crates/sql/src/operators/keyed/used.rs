@@ -127,9 +127,8 @@ impl Used {
     }
 
     pub(super) fn renumber(&mut self, keys: &Renumbering) {
-        self.begin();
-        self.turns.clear();
-        self.gone.clear();
+        keys.apply(&mut self.recently);
+        keys.apply(&mut self.turns);
         self.idle.iter_mut().for_each(|idle| idle.renumber(keys));
     }
 

@@ -9,6 +9,8 @@ use streamkeeper_connectors::schema::{Field, TypeKind, to_arrow_schema};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::wide::Room;
+use streamkeeper_dataflow::store::Parts;
 
 use super::assign::LocalClock;
 use crate::operators::aggregate::{Aggregates, Layout};
@@ -188,6 +190,14 @@ impl Pane {
         Ok(())
     }
 
+    /// What the state has of some groups before their aggregates: the name of the pane, and the keys.
+    fn heads(&self, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let name = |number| Arc::new(Int64Array::from(vec![number; ids.len()])) as ArrayRef;
+        let mut columns = self.name.map(name).to_vec();
+        columns.extend(self.table.key_columns(ids)?);
+        Ok(columns)
+    }
+
     /// Adds groups, and gives their ids.
     fn merge(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
         let (keys, state) = rows.columns().split_at(self.kind.state_columns().start);
@@ -233,11 +243,21 @@ impl ByKey for Pane {
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         owners.extend(0..ids.len() as u32);
-        let name = |number| Arc::new(Int64Array::from(vec![number; ids.len()])) as ArrayRef;
-        let mut columns = self.name.map(name).to_vec();
-        columns.extend(self.table.key_columns(ids)?);
+        let mut columns = self.heads(ids)?;
         columns.extend(self.aggregates.state(ids)?);
         Ok(columns)
+    }
+
+    fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+        self.aggregates.split(room)
+    }
+
+    fn wide_keys(&self) -> Vec<u32> {
+        self.aggregates.wide_groups()
+    }
+
+    fn wide_rows(&self, _state: usize, ids: &[u32]) -> OperatorResult<Vec<Parts<RecordBatch>>> {
+        self.aggregates.wide_rows(ids, &self.heads(ids)?, &self.kind.layout)
     }
 
     fn add(&mut self, _state: usize, rows: RecordBatch) -> OperatorResult<()> {

@@ -119,12 +119,10 @@ impl Sliced {
     }
 
     /// Takes in groups of a checkpoint. With `watermarks`, those by key group at which it was taken, groups that were over by then are passed over.
-    /// `is_later`: they take the place of what there is.
     fn restore_groups(
         &mut self,
         rows: &RecordBatch,
         watermarks: &BTreeMap<u16, Timestamp>,
-        is_later: bool,
     ) -> OperatorResult<()> {
         for (name, mut rows) in by_pane(rows) {
             if !(SLICE..=WINDOW).contains(&name[0]) {
@@ -143,11 +141,17 @@ impl Sliced {
                 rows = filter_record_batch(&rows, &hashes.iter().map(is_open).collect())?;
             }
             if rows.num_rows() > 0 {
-                let pane = self.panes.get(name, || Pane::new(&self.kind, name))?;
-                if is_later {
-                    pane.forget(&key_columns(&rows, &self.kind.state_keys)?)?;
-                }
-                pane.add(0, rows)?;
+                self.panes.get(name, || Pane::new(&self.kind, name))?.add(0, rows)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets the groups of which these are rows of state.
+    fn forget_groups(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
+        for (name, rows) in by_pane(rows) {
+            if let Some(pane) = self.panes.all.get_mut(&name) {
+                pane.forget(&key_columns(&rows, &self.kind.state_keys)?)?;
             }
         }
         Ok(())
@@ -363,8 +367,12 @@ impl KeyedStore for Sliced {
         let is_layered = restored.layers().next().is_some();
         let watermarks = if is_layered { watermarks(restored)? } else { BTreeMap::new() };
         for (at, layer) in std::iter::once(restored).chain(restored.layers()).enumerate() {
+            // What a layer has of a group, in one row or in several, takes the place of all that there was.
+            if at > 0 {
+                kind.layout.read(layer, STATE)?.try_for_each(|rows| self.forget_groups(&rows?))?;
+            }
             for rows in kind.layout.read(layer, STATE)? {
-                self.restore_groups(&rows?, &watermarks, at > 0)?;
+                self.restore_groups(&rows?, &watermarks)?;
             }
         }
         Ok(())
@@ -382,7 +390,7 @@ impl KeyedStore for Sliced {
         let (mut rows, mut on_disk) = (Vec::new(), Vec::new());
         for pane in self.panes.all.values() {
             rows.extend(pane.rows(0, since)?);
-            on_disk.extend(pane.rows_on_disk(since));
+            on_disk.extend(pane.rows_on_disk(since)?);
         }
         let in_memory = captured(STATE, self.kind.layout.fingerprint.clone(), &self.kind.state_keys, rows);
         Ok([in_memory].into_iter().chain(on_disk).collect())

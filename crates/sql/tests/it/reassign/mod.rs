@@ -223,8 +223,19 @@ where
                 None => open(&layers, subtask, parallelism),
             };
             let mut of_layers = open(&layers, subtask, parallelism);
-            let [held, expected, layered] =
-                [&mut task, &mut fresh, &mut of_layers].map(|task| state(&task.snapshot().unwrap(), case));
+            // A group with values on disk is written as several rows, which are one again in memory.
+            let in_one_piece = |task: &mut Harness| {
+                let written = task.snapshot().unwrap();
+                if memory.limit() == usize::MAX {
+                    return state(&written, case);
+                }
+                state(
+                    &Harness::restore(make(), &written, subtask, parallelism).unwrap().snapshot().unwrap(),
+                    case,
+                )
+            };
+            let [held, layered] = [&mut task, &mut of_layers].map(in_one_piece);
+            let expected = state(&fresh.snapshot().unwrap(), case);
             same(&held, &expected, &format!("{what}: what subtask {subtask} of {parallelism} holds"));
             same(
                 &layered,

@@ -1,0 +1,378 @@
+//! Wide keys: those that keep so much that they cannot go to disk and come back as a whole, such as the distinct values of a day or the rows of a join's most
+//! frequent key. The key stays in memory; its entries go to disk, and come back one by one, by their hash, or page by page.
+//!
+//! Invariants: an entry is either in memory or here. A key is wide for as long as it has entries here. Its entries are next to each other in each run, under a
+//! number that no other key has had, so that they are read and dropped without a look at those of others.
+
+use std::ops::Range;
+use std::path::Path;
+
+use foldhash::fast::RandomState;
+use hashbrown::HashMap;
+
+use super::{RowBytes, Snapshot, Spilled};
+use crate::error::{OperatorError, OperatorResult};
+use crate::renumbering::Renumbering;
+
+/// A place has the number of the key, and so many bits of the entry's hash.
+const HASH_BITS: u32 = 36;
+
+/// Entries that are encoded, or given, at a time.
+const ENTRIES: usize = 1 << 16;
+const ENTRIES_BYTES: usize = 8 << 20;
+
+/// What a holder of state has for its wide keys.
+#[derive(Debug, Clone, Copy)]
+pub struct Room<'a> {
+    /// Where entries go.
+    pub directory: &'a Path,
+    /// Its part of the memory.
+    pub bytes: usize,
+}
+
+impl Room<'_> {
+    /// A key with so many entries is wide: the memory would be full if each row of a batch brought such a key back.
+    pub fn least_entries(&self) -> usize {
+        (self.bytes / (8192 * 32)).clamp(2, 1024)
+    }
+}
+
+/// Whether it pays to put so many entries of wide keys on disk, of so many keys and entries in memory. Else whole keys go.
+pub fn is_good_part(entries: usize, all: usize) -> bool {
+    entries > all / 4
+}
+
+/// The entries on disk of all wide keys of a table, by the ids that the keys have there.
+#[derive(Debug, Default)]
+pub struct Wide {
+    /// With the memory that was last said to be there.
+    disk: Option<(Spilled, usize)>,
+    keys: HashMap<u32, Entries, RandomState>,
+    next: u64,
+    /// Of keys that are gone, until the files are told.
+    dropped: Vec<u64>,
+}
+
+/// Those of a key.
+#[derive(Debug, Clone, Copy)]
+struct Entries {
+    number: u64,
+    count: u64,
+}
+
+fn place(number: u64, hash: u64) -> u64 {
+    number << HASH_BITS | hash & ((1 << HASH_BITS) - 1)
+}
+
+fn places(number: u64) -> Range<u64> {
+    place(number, 0)..place(number + 1, 0)
+}
+
+/// What is left of the entries that [`Wide::detach`] has taken from a key.
+#[derive(Debug)]
+pub struct Detached(Range<u64>);
+
+impl Wide {
+    /// Whether no key is wide.
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Whether a key is wide.
+    pub fn has(&self, key: u32) -> bool {
+        !self.is_empty() && self.keys.contains_key(&key)
+    }
+
+    /// How many entries a key has here.
+    pub fn count(&self, key: u32) -> usize {
+        self.keys.get(&key).map_or(0, |entries| entries.count as usize)
+    }
+
+    /// The wide keys, in any order.
+    pub fn keys(&self) -> impl Iterator<Item = u32> {
+        self.keys.keys().copied()
+    }
+
+    /// Memory for finding entries, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.keys.allocation_size() + self.disk.as_ref().map_or(0, |(spilled, _)| spilled.bytes())
+    }
+
+    /// The memory that [`Wide::prepare`] was last told of.
+    pub fn room(&self) -> usize {
+        self.disk.as_ref().map_or(0, |(_, bytes)| *bytes)
+    }
+
+    /// Says where entries go that are [put](Wide::put) here.
+    pub fn prepare(&mut self, room: &Room<'_>) {
+        self.disk.get_or_insert_with(|| (Spilled::new(room.directory, false), 0)).1 = room.bytes;
+    }
+
+    /// Takes entries, each as its key, its hash, and what `encode` knows it by. That adds the bytes of some, in their order.
+    ///
+    /// # Errors
+    /// When there is no room on the disk, and those of `encode`. Then none of the entries is here.
+    pub fn put<T: Copy>(
+        &mut self,
+        entries: Vec<(u32, u64, T)>,
+        mut encode: impl FnMut(&[T], &mut RowBytes) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.remove_dropped()?;
+        let (spilled, memory) =
+            self.disk.as_mut().ok_or_else(|| OperatorError::fatal("wide keys have no room"))?;
+        let mut added: HashMap<u32, Entries, RandomState> = HashMap::default();
+        let placed = entries.into_iter().map(|(key, hash, entry)| {
+            let of_key = added.entry(key).or_insert_with(|| {
+                self.keys.get(&key).copied().unwrap_or_else(|| {
+                    self.next += 1;
+                    Entries { number: self.next, count: 0 }
+                })
+            });
+            of_key.count += 1;
+            (place(of_key.number, hash), entry)
+        });
+        let mut placed: Vec<(u64, T)> = placed.collect();
+        if (self.next + 1) >> (u64::BITS - HASH_BITS) > 0 {
+            return Err(OperatorError::recoverable(
+                "the numbers for keys with much state are used up until the task restarts",
+            ));
+        }
+        placed.sort_unstable_by_key(|(place, _)| *place);
+        spilled.add(*memory, placed.len() as u64, 0, |out| {
+            // The first few tell how large entries are.
+            let (mut rest, mut at_once, mut bytes) = (&placed[..], 64, RowBytes::default());
+            while !rest.is_empty() {
+                let (these, others) = rest.split_at(at_once.min(rest.len()));
+                bytes.clear();
+                encode(&these.iter().map(|(_, entry)| *entry).collect::<Vec<_>>(), &mut bytes)?;
+                these.iter().zip(bytes.iter()).try_for_each(|((place, _), entry)| out.push(*place, entry))?;
+                at_once = (ENTRIES_BYTES * these.len() / bytes.bytes().max(1)).clamp(1, ENTRIES);
+                rest = others;
+            }
+            Ok(())
+        })?;
+        self.keys.extend(added);
+        Ok(())
+    }
+
+    /// Takes out the entries of these keys and hashes, and gives them with their keys. Others of the same key may come with them.
+    ///
+    /// # Errors
+    /// When a file cannot be read, or is damaged.
+    pub fn take(&mut self, wanted: impl Iterator<Item = (u32, u64)>) -> OperatorResult<(Vec<u32>, RowBytes)> {
+        let (mut owners, mut found) = (Vec::new(), RowBytes::default());
+        let wanted = wanted.filter_map(|(key, hash)| Some((place(self.keys.get(&key)?.number, hash), key)));
+        let mut wanted: Vec<(u64, u32)> = wanted.collect();
+        wanted.sort_unstable();
+        wanted.dedup();
+        let (places, keys): (Vec<u64>, Vec<u32>) = wanted.into_iter().unzip();
+        if let Some((spilled, _)) = self.disk.as_mut().filter(|_| !places.is_empty()) {
+            spilled.take_placed(&places, |place, entry| {
+                owners.push(keys[places.partition_point(|known| *known < place)]);
+                found.push(entry);
+            })?;
+        }
+        for key in &owners {
+            self.keys.entry(*key).and_replace_entry_with(|_, Entries { number, count }| {
+                (count > 1).then(|| Entries { number, count: count - 1 })
+            });
+        }
+        Ok((owners, found))
+    }
+
+    /// Gives the entries of a key, which stay here.
+    ///
+    /// # Errors
+    /// As [`Wide::take`].
+    pub fn read(&self, key: u32, mut each: impl FnMut(&[u8])) -> OperatorResult<()> {
+        let (Some((spilled, _)), Some(entries)) = (&self.disk, self.keys.get(&key)) else { return Ok(()) };
+        let (mut rest, mut page) = (places(entries.number), RowBytes::default());
+        while !rest.is_empty() {
+            page.clear();
+            spilled.page(&mut rest, &mut page)?;
+            page.iter().for_each(&mut each);
+        }
+        Ok(())
+    }
+
+    /// Takes all entries from a key, which is not wide until it gets others. They come by [`Wide::next_page`], before any are put here for another reason than
+    /// that they have come by it.
+    pub fn detach(&mut self, key: u32) -> Option<Detached> {
+        self.keys.remove(&key).map(|entries| Detached(places(entries.number)))
+    }
+
+    /// The next of some detached entries, in the order of their hashes; `None`: all were given, and are not here any more.
+    ///
+    /// # Errors
+    /// As [`Wide::take`].
+    pub fn next_page(&mut self, Detached(rest): &mut Detached) -> OperatorResult<Option<RowBytes>> {
+        let Some((spilled, _)) = &self.disk else { return Ok(None) };
+        let mut page = RowBytes::default();
+        while page.is_empty() && !rest.is_empty() {
+            spilled.page(rest, &mut page)?;
+        }
+        if page.is_empty() {
+            self.dropped.push((rest.end - 1) >> HASH_BITS);
+            return self.remove_dropped().map(|()| None);
+        }
+        Ok(Some(page))
+    }
+
+    /// Drops the entries of a key.
+    pub fn forget(&mut self, key: u32) {
+        if self.is_empty() {
+            return;
+        }
+        self.dropped.extend(self.keys.remove(&key).map(|entries| entries.number));
+        self.close_if_empty();
+    }
+
+    /// Keeps the entries of keys that stay, under their new ids.
+    pub fn renumber(&mut self, ids: &Renumbering) {
+        for (key, entries) in std::mem::take(&mut self.keys) {
+            match ids.get(key) {
+                Some(key) => drop(self.keys.insert(key, entries)),
+                None => self.dropped.push(entries.number),
+            }
+        }
+        self.close_if_empty();
+    }
+
+    fn close_if_empty(&mut self) {
+        if self.is_empty() {
+            self.dropped.clear();
+            self.disk.iter_mut().for_each(|(spilled, _)| spilled.clear());
+        }
+    }
+
+    fn remove_dropped(&mut self) -> OperatorResult<()> {
+        let Some((spilled, _)) = &mut self.disk else { return Ok(()) };
+        self.dropped.drain(..).try_for_each(|number| spilled.remove(places(number)))
+    }
+
+    /// The entries of some keys as they are now, for another thread; `None`: none of them is wide.
+    pub fn snapshot(&self, keys: &[u32]) -> Option<WideSnapshot> {
+        let numbers = (0u32..).zip(keys).filter_map(|(at, key)| Some((self.keys.get(key)?.number, at)));
+        let mut numbers: Vec<(u64, u32)> = numbers.collect();
+        numbers.sort_unstable();
+        let (spilled, _) = self.disk.as_ref().filter(|_| !numbers.is_empty())?;
+        Some(WideSnapshot { rows: spilled.snapshot(None), numbers })
+    }
+}
+
+/// The entries of some keys as they were at a moment.
+pub struct WideSnapshot {
+    rows: Snapshot,
+    numbers: Vec<(u64, u32)>,
+}
+
+impl WideSnapshot {
+    /// Gives them in parts, key after key, each entry with the place of its key among those that were asked for.
+    ///
+    /// # Errors
+    /// When a file cannot be read or is damaged, and those of `each`.
+    pub fn read(self, mut each: impl FnMut(&[u32], &RowBytes) -> OperatorResult<()>) -> OperatorResult<()> {
+        let (mut owners, mut part) = (Vec::new(), RowBytes::default());
+        for (number, owner) in self.numbers {
+            let mut rest = places(number);
+            while !rest.is_empty() {
+                self.rows.page(&mut rest, &mut part)?;
+                owners.resize(part.len(), owner);
+                if part.len() >= ENTRIES || part.bytes() >= ENTRIES_BYTES {
+                    each(&owners, &part)?;
+                    owners.clear();
+                    part.clear();
+                }
+            }
+        }
+        if part.is_empty() { Ok(()) } else { each(&owners, &part) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::key_group::hash_i64;
+
+    fn wide() -> Wide {
+        let mut wide = Wide::default();
+        wide.prepare(&Room { directory: &std::env::temp_dir(), bytes: 1 << 20 });
+        wide
+    }
+
+    fn put(wide: &mut Wide, key: u32, values: Range<i64>, hash: impl Fn(i64) -> u64) {
+        let encode = |values: &[i64], out: &mut RowBytes| {
+            values.iter().for_each(|value| out.push(&value.to_le_bytes()));
+            Ok(())
+        };
+        wide.put(values.map(|value| (key, hash(value), value)).collect(), encode).expect("there is room");
+    }
+
+    fn value(bytes: &[u8]) -> i64 {
+        i64::from_le_bytes(bytes.try_into().expect("as it was put"))
+    }
+
+    fn all(wide: &Wide, key: u32) -> BTreeSet<i64> {
+        let mut all = BTreeSet::new();
+        wide.read(key, |entry| assert!(all.insert(value(entry)), "each is there once")).expect("readable");
+        assert_eq!(all.len(), wide.count(key));
+        all
+    }
+
+    #[test]
+    fn entries_come_back_by_their_hash_and_go_with_their_key_while_files_are_merged() {
+        let mut wide = wide();
+        for round in 0..40 {
+            for key in 0..3 {
+                put(&mut wide, key, round * 500..(round + 1) * 500, hash_i64);
+            }
+            if round == 20 {
+                wide.forget(1);
+            }
+            let (owners, found) =
+                wide.take([(0, hash_i64(round * 499)), (7, hash_i64(1))].into_iter()).expect("readable");
+            assert_eq!((owners, found.iter().map(value).collect()), (vec![0], vec![round * 499]));
+        }
+        assert_eq!(
+            all(&wide, 0),
+            (0..20_000).filter(|value| value % 499 != 0 || *value >= 40 * 499).collect()
+        );
+        assert_eq!(all(&wide, 1), (10_500..20_000).collect());
+        let before = wide.snapshot(&[5, 2]).expect("one is wide");
+        wide.renumber(&Renumbering::new([false, true, false]));
+        assert_eq!((wide.keys().collect::<Vec<_>>(), all(&wide, 0).len()), (vec![0], 9_500));
+        let mut seen = 0;
+        let count = |owners: &[u32], entries: &RowBytes| {
+            assert!(owners.len() == entries.len() && owners.iter().all(|owner| *owner == 1));
+            seen += entries.len();
+            Ok(())
+        };
+        before.read(count).expect("readable");
+        assert_eq!(seen, 20_000);
+        put(&mut wide, 0, -1..0, hash_i64);
+        assert_eq!(
+            wide.disk.as_ref().map(|(spilled, _)| spilled.rows()),
+            Some(9_501),
+            "the files know what is gone"
+        );
+    }
+
+    #[test]
+    fn pages_come_in_order_while_what_they_bring_is_put_back() {
+        let mut wide = wide();
+        for part in [2, 0, 1] {
+            put(&mut wide, 4, part * 30_000..(part + 1) * 30_000, i64::cast_unsigned);
+        }
+        let (mut rest, mut next, mut pages) = (wide.detach(4).expect("it is wide"), 0, 0);
+        while let Some(page) = wide.next_page(&mut rest).expect("readable") {
+            let values = next..next + page.len() as i64;
+            assert!(page.iter().map(value).eq(values.clone()));
+            (next, pages) = (values.end, pages + 1);
+            put(&mut wide, 4, values, i64::cast_unsigned);
+        }
+        assert!(pages > 3);
+        assert_eq!(all(&wide, 4), (0..90_000).collect());
+    }
+}

@@ -1,0 +1,131 @@
+//! The values of groups that have very many, on disk: of COUNT(DISTINCT), and of MIN and MAX over rows that can be taken back.
+//!
+//! An entry is how often a value occurs, for each call that counts it (`i64`, little endian), and the value in Arrow's row format.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
+use arrow::compute::take;
+use arrow::datatypes::DataType as ArrowType;
+use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::spill::RowBytes;
+use streamkeeper_dataflow::spill::wide::{Room, Wide};
+use streamkeeper_dataflow::store::Parts;
+
+use super::distinct::Held;
+use super::{Aggregates, Layout};
+
+/// How entries are written.
+#[derive(Clone)]
+pub(crate) struct Format {
+    pub(super) converter: Arc<RowConverter>,
+    pub(super) calls: usize,
+}
+
+impl Format {
+    pub(super) fn new(args: &[ArrowType], calls: usize) -> OperatorResult<Self> {
+        let converter = RowConverter::new(args.iter().cloned().map(SortField::new).collect())?;
+        Ok(Self { converter: Arc::new(converter), calls })
+    }
+
+    /// The counts of an entry, and its value.
+    pub(super) fn parts<'a>(&self, entry: &'a [u8]) -> (impl Iterator<Item = i64> + use<'a>, &'a [u8]) {
+        let (counts, value) = entry.split_at(self.calls * size_of::<i64>());
+        (counts.as_chunks().0.iter().map(|count| i64::from_le_bytes(*count)), value)
+    }
+
+    /// The values of entries, and their counts, call by call.
+    pub(super) fn read(&self, entries: &RowBytes) -> OperatorResult<(Vec<ArrayRef>, Vec<i64>)> {
+        let parser = self.converter.parser();
+        let args =
+            self.converter.convert_rows(entries.iter().map(|entry| parser.parse(self.parts(entry).1)))?;
+        Ok((args, entries.iter().flat_map(|entry| self.parts(entry).0).collect()))
+    }
+
+    /// What some groups have on disk, in parts. A part has a row for each of some of them: its place among `groups`, and the state of each call.
+    fn states(&self, wide: &Wide, groups: &[u32]) -> Option<Parts<(UInt32Array, Vec<ArrayRef>)>> {
+        let (format, snapshot) = (self.clone(), wide.snapshot(groups)?);
+        Some(Box::new(move |each| {
+            snapshot.read(|owners, entries| {
+                let (args, counts) = format.read(entries)?;
+                let of_groups = || owners.chunk_by(|one, other| one == other);
+                let ends = of_groups().scan(0, |end, values| {
+                    *end += values.len();
+                    Some(*end)
+                });
+                let held = Held { ends: ends.collect(), args, counts, calls: format.calls };
+                let states = (0..format.calls).map(|call| held.state(call));
+                let states = states.collect::<OperatorResult<Vec<_>>>()?.concat();
+                each((of_groups().map(|owners| owners[0]).collect(), states))
+            })
+        }))
+    }
+}
+
+impl Aggregates {
+    /// See [`ByKey::split`](crate::operators::keyed::ByKey::split).
+    pub(crate) fn split(&mut self, room: &Room<'_>) -> OperatorResult<bool> {
+        let room = Room { bytes: room.bytes / self.calls.len().max(1), ..*room };
+        let mut any = false;
+        // Other functions than COUNT may depend on the order of their values, and are made of these when they are restored.
+        for distinct in self.distinct.iter_mut().filter(|distinct| distinct.counted) {
+            any |= distinct.values.split(&room)?;
+        }
+        for call in self.calls.iter_mut().filter(|call| call.distinct.is_none()) {
+            any |= call.accumulator.split(&room)?;
+        }
+        Ok(any)
+    }
+
+    /// The groups that have values on disk, maybe more than once.
+    pub(crate) fn wide_groups(&self) -> Vec<u32> {
+        let of_calls = self.calls.iter().filter_map(|call| Some(call.accumulator.wide()?.0));
+        of_calls
+            .chain(self.distinct.iter().map(|distinct| &distinct.values.wide))
+            .flat_map(Wide::keys)
+            .collect()
+    }
+
+    /// What some groups have on disk, as more rows of their state, in which all other functions are empty. `before` are the columns that the `layout` has
+    /// before those of the functions, with a row for each group.
+    pub(crate) fn wide_rows(
+        &self,
+        groups: &[u32],
+        before: &[ArrayRef],
+        layout: &Layout,
+    ) -> OperatorResult<Vec<Parts<RecordBatch>>> {
+        let mut all: Vec<Parts<RecordBatch>> = Vec::new();
+        // `number`: of a call among those that have these values, if it is one of them.
+        let mut add = |wide: &Wide, format: Format, number: &dyn Fn(usize) -> Option<usize>| {
+            let Some(parts) = format.states(wide, groups) else { return };
+            let columns = |(at, call): (usize, &super::Call)| {
+                let first = before.len() + number(at)? * call.state_columns;
+                Some(first..first + call.state_columns)
+            };
+            let found: Vec<_> = self.calls.iter().enumerate().map(columns).collect();
+            let (before, layout) = (before.to_vec(), layout.clone());
+            all.push(Box::new(move |each| {
+                parts(&mut |(rows, states)| {
+                    let mut columns = before
+                        .iter()
+                        .map(|column| take(column, &rows, None))
+                        .collect::<Result<Vec<_>, _>>()?;
+                    columns.extend(states);
+                    each(layout.adapt(&columns, &found)?)
+                })
+            }));
+        };
+        for (at, distinct) in self.distinct.iter().enumerate() {
+            let number =
+                |call: usize| self.calls[call].distinct.filter(|(of, _)| *of == at).map(|(_, number)| number);
+            add(&distinct.values.wide, distinct.values.format()?, &number);
+        }
+        for (at, call) in self.calls.iter().enumerate() {
+            if let Some((wide, format)) = call.accumulator.wide() {
+                add(wide, format, &|call| (call == at).then_some(0));
+            }
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,252 @@
+//! Which changes a regular join gives for a change of one of its inputs.
+//!
+//! Invariant: kinds and their order are Flink's, partner by partner: where a row that arrives is the first match, the partner's NULL row is deleted before
+//! the match is inserted; where one that leaves is the last, the match is deleted before the NULL row comes back. Sides that emit NULL rows (and the left of
+//! semi and anti joins) count the partners of each row to know the first and the last.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::held::Held;
+use super::output::{Joined, OUTPUT_ROWS, take_rows};
+use super::row_store::NO_ROW;
+use crate::operators::keys::NO_GROUP;
+use crate::operators::row_kind::{DELETE, INSERT, UPDATE_BEFORE};
+use crate::operators::spec::{JoinKind, JoinSpec};
+
+/// See the module.
+pub(super) struct Rules {
+    kind: JoinKind,
+    joined: Joined,
+    output_changelog: bool,
+}
+
+/// The changes of a batch that arrived.
+pub(super) struct Changes {
+    pub(super) input: usize,
+    pub(super) rows: RecordBatch,
+    /// Row kinds; `None`: all inserts.
+    pub(super) kinds: Option<Vec<i8>>,
+    pub(super) keys: Vec<u32>,
+    pub(super) content: Vec<u128>,
+    /// Slot of each row that is kept.
+    pub(super) slots: Vec<u32>,
+}
+
+/// One of them.
+pub(super) struct Change {
+    input: usize,
+    kind: i8,
+    row: u32,
+    pub(super) key: u32,
+    /// [`NO_ROW`] when it is not kept.
+    slot: u32,
+    content: Option<u128>,
+}
+
+/// The partners of consecutive rows of a batch.
+#[derive(Default)]
+pub(super) struct Partners {
+    pub(super) slots: Vec<u32>,
+    /// Where the partners of each row end.
+    pub(super) ends: Vec<usize>,
+}
+
+/// Changes to be emitted: kind, row of the batch that arrived, slot of the other side.
+#[derive(Default)]
+pub(super) struct Pending {
+    kinds: Vec<i8>,
+    own: Vec<u32>,
+    other: Vec<u32>,
+}
+
+pub(super) fn is_retraction(kind: i8) -> bool {
+    kind == UPDATE_BEFORE || kind == DELETE
+}
+
+impl Changes {
+    #[inline]
+    pub(super) fn of(&self, row: usize) -> Change {
+        Change {
+            input: self.input,
+            kind: self.kinds.as_ref().map_or(INSERT, |kinds| kinds[row]),
+            row: row as u32,
+            key: self.keys[row],
+            slot: self.slots[row],
+            content: self.content.get(row).copied(),
+        }
+    }
+}
+
+impl Rules {
+    pub(super) fn new(join: &JoinSpec, output_changelog: bool) -> Self {
+        Self { kind: join.kind, joined: Joined::new(join, output_changelog), output_changelog }
+    }
+
+    fn is_left_only(&self) -> bool {
+        matches!(self.kind, JoinKind::Semi | JoinKind::Anti)
+    }
+
+    /// Keeps the partners of the rows from `first` on that the condition accepts.
+    pub(super) fn keep_accepted(
+        &self,
+        changes: &Changes,
+        other: &Held,
+        first: usize,
+        partners: &mut Partners,
+    ) -> OperatorResult<()> {
+        if !self.joined.has_condition() {
+            return Ok(());
+        }
+        let mut rows = Vec::with_capacity(partners.slots.len());
+        for (row, end) in (first as u32..).zip(&partners.ends) {
+            rows.resize(*end, row);
+        }
+        let mut accepted = Vec::with_capacity(rows.len());
+        for (rows, slots) in rows.chunks(OUTPUT_ROWS).zip(partners.slots.chunks(OUTPUT_ROWS)) {
+            let own = take_rows(changes.rows.columns(), rows)?;
+            let others = other.rows.gather(slots)?;
+            let (left, right) = if changes.input == 0 { (own, others) } else { (others, own) };
+            let mask = self.joined.accepted(left, right, rows.len())?;
+            accepted.extend(mask.iter().map(|a| a == Some(true)));
+        }
+        let (mut kept, mut start) = (Vec::new(), 0);
+        for end in &mut partners.ends {
+            kept.extend((start..*end).filter(|i| accepted[*i]).map(|i| partners.slots[i]));
+            start = *end;
+            *end = kept.len();
+        }
+        partners.slots = kept;
+        Ok(())
+    }
+
+    /// A change meets some of its partners. `is_outer`: its own side is.
+    #[inline]
+    pub(super) fn meet(
+        &self,
+        change: &Change,
+        is_outer: bool,
+        other: &mut Held,
+        partners: &[u32],
+        pending: &mut Pending,
+    ) {
+        let retraction = is_retraction(change.kind);
+        if self.is_left_only() {
+            if change.input == 1 {
+                self.meet_left(change, other, partners, pending);
+            }
+        } else if !other.outer {
+            let kind = match (is_outer, retraction) {
+                (true, true) => DELETE,
+                (true, false) => INSERT,
+                (false, _) => change.kind,
+            };
+            pending.pairs(kind, change.row, partners);
+        } else if retraction {
+            let kind = if is_outer { DELETE } else { change.kind };
+            for slot in partners {
+                pending.push(kind, change.row, *slot);
+                if other.associations(*slot) == 1 {
+                    pending.push(INSERT, NO_ROW, *slot);
+                }
+                other.add_association(*slot, -1);
+            }
+        } else {
+            for slot in partners {
+                if other.associations(*slot) == 0 {
+                    pending.push(DELETE, NO_ROW, *slot);
+                }
+                other.add_association(*slot, 1);
+                pending.push(INSERT, change.row, *slot);
+            }
+        }
+    }
+
+    /// The same for a change of the right of a semi or anti join.
+    fn meet_left(&self, change: &Change, left: &mut Held, partners: &[u32], pending: &mut Pending) {
+        let retraction = is_retraction(change.kind);
+        let (decisive, difference) = if retraction { (1, -1) } else { (0, 1) };
+        let kind = match self.kind {
+            JoinKind::Anti if retraction => INSERT,
+            JoinKind::Anti => DELETE,
+            _ => change.kind,
+        };
+        for slot in partners {
+            if left.associations(*slot) == decisive {
+                pending.push(kind, NO_ROW, *slot);
+            }
+            left.add_association(*slot, difference);
+        }
+    }
+
+    /// A change has met all its partners, which were so many: its own side takes it in.
+    #[inline]
+    pub(super) fn conclude(&self, change: &Change, own: &mut Held, partners: usize, pending: &mut Pending) {
+        let retraction = is_retraction(change.kind);
+        if self.is_left_only() {
+            if change.input == 0 && (partners == 0) == (self.kind == JoinKind::Anti) {
+                pending.push(change.kind, change.row, NO_ROW);
+            }
+        } else if partners == 0 && own.outer {
+            pending.push(if retraction { DELETE } else { INSERT }, change.row, NO_ROW);
+        }
+        match change.content {
+            Some(content) if retraction && change.key != NO_GROUP => drop(own.retract(change.key, content)),
+            _ if change.slot != NO_ROW => own.link(change.slot, change.key, change.content, partners as i32),
+            _ => {}
+        }
+    }
+
+    /// Emits what is pending.
+    pub(super) fn emit(
+        &self,
+        changes: &Changes,
+        other: &Held,
+        pending: &mut Pending,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        if !self.output_changelog && pending.kinds.iter().any(|kind| *kind != INSERT) {
+            return Err(OperatorError::fatal(
+                "a join planned as insert-only has to retract a row; this is an error of the planner",
+            ));
+        }
+        let (input, left_only) = (changes.input, self.is_left_only());
+        let chunks = pending.kinds.chunks(OUTPUT_ROWS);
+        let places = pending.own.chunks(OUTPUT_ROWS).zip(pending.other.chunks(OUTPUT_ROWS));
+        for (kinds, (own, others)) in chunks.zip(places) {
+            let (mut left, mut right) = (Vec::new(), Vec::new());
+            let (own_columns, other_columns) =
+                if input == 0 { (&mut left, &mut right) } else { (&mut right, &mut left) };
+            if !left_only || input == 0 {
+                *own_columns = take_rows(changes.rows.columns(), own)?;
+            }
+            if !left_only || input == 1 {
+                *other_columns = other.rows.gather(others)?;
+            }
+            let kinds_column = self.output_changelog.then_some(kinds);
+            out.emit(self.joined.batch(left, right, kinds.len(), kinds_column)?)?;
+        }
+        *pending = Pending::default();
+        Ok(())
+    }
+}
+
+impl Pending {
+    pub(super) fn len(&self) -> usize {
+        self.kinds.len()
+    }
+
+    fn push(&mut self, kind: i8, own: u32, other: u32) {
+        self.kinds.push(kind);
+        self.own.push(own);
+        self.other.push(other);
+    }
+
+    fn pairs(&mut self, kind: i8, own: u32, others: &[u32]) {
+        let length = self.kinds.len() + others.len();
+        self.kinds.resize(length, kind);
+        self.own.resize(length, own);
+        self.other.extend_from_slice(others);
+    }
+}

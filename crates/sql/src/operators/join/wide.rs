@@ -1,0 +1,128 @@
+//! The rows that one side of a regular join has of keys with very many, on disk.
+//!
+//! Where rows can be taken back they are found by their content, and come as partners in no particular order. Others keep the order of their arrival: those
+//! on disk came before those in memory.
+
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use arrow::datatypes::SchemaRef;
+use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::batch::Rows;
+use streamkeeper_dataflow::spill::RowBytes;
+use streamkeeper_dataflow::spill::wide::{Room, Wide};
+use streamkeeper_dataflow::store::Parts;
+
+use super::held::Held;
+
+/// Rows that have come back as partners go again when they take this part of the memory.
+const BROUGHT_PART: usize = 8;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct WideRows {
+    pub(super) wide: Wide,
+    /// The keys whose rows have come back as partners during this batch, and their bytes.
+    brought: (Vec<u32>, usize),
+}
+
+/// Rows as a checkpoint has them, in Arrow's row format.
+struct Format(SchemaRef, RowConverter);
+
+impl Format {
+    fn of(side: &Held) -> OperatorResult<Self> {
+        let schema = side.stored_schema();
+        let fields = schema.fields().iter().map(|field| SortField::new(field.data_type().clone()));
+        let converter = RowConverter::new(fields.collect())?;
+        Ok(Self(schema, converter))
+    }
+
+    fn read(&self, rows: &RowBytes) -> OperatorResult<RecordBatch> {
+        let parser = self.1.parser();
+        let columns = self.1.convert_rows(rows.iter().map(|row| parser.parse(row)))?;
+        Ok(RecordBatch::try_new(Arc::clone(&self.0), columns)?)
+    }
+}
+
+impl WideRows {
+    /// The keys of a side that are wide, or have to become so, and how many rows they have in memory.
+    pub(super) fn candidates(&self, side: &Held, keys: usize, room: &Room<'_>) -> (Vec<u32>, usize) {
+        let is_wide =
+            |key: &u32| self.wide.has(*key) || side.of_key(*key).nth(room.least_entries() - 1).is_some();
+        let wide: Vec<u32> = (0..keys as u32).filter(is_wide).collect();
+        let rows = wide.iter().map(|key| side.of_key(*key).count()).sum();
+        (wide, rows)
+    }
+
+    /// Puts the rows of some keys on disk.
+    pub(super) fn put(&mut self, side: &mut Held, keys: &[u32]) -> OperatorResult<()> {
+        let mut entries = Vec::new();
+        for key in keys {
+            let numbered = (self.wide.count(*key) as u64..).zip(side.of_key(*key));
+            let hash = |number, slot| side.content_of(slot).map_or(number, |content| content as u64);
+            entries.extend(numbered.map(|(number, slot)| (*key, hash(number, slot), slot)));
+        }
+        let format = Format::of(side)?;
+        self.wide.put(entries, |slots, out| {
+            let rows =
+                side.stored_rows(slots, || slots.iter().map(|slot| side.associations(*slot)).collect())?;
+            format.1.convert_columns(&rows)?.iter().for_each(|row| out.push(row.data()));
+            Ok(())
+        })?;
+        keys.iter().for_each(|key| side.clear_key(*key));
+        Ok(())
+    }
+
+    /// Brings back rows by their key and content.
+    pub(super) fn fetch(
+        &mut self,
+        side: &mut Held,
+        wanted: impl Iterator<Item = (u32, u128)>,
+    ) -> OperatorResult<()> {
+        let (keys, rows) = self.wide.take(wanted.map(|(key, content)| (key, content as u64)))?;
+        if !keys.is_empty() {
+            side.restore(Format::of(side)?.read(&rows)?, |row| keys[row])?;
+        }
+        Ok(())
+    }
+
+    /// Gives the slots of all rows of a key, in parts. Those on disk are in memory for as long as that takes, or longer if there is room.
+    pub(super) fn each_part(
+        &mut self,
+        side: &mut Held,
+        key: u32,
+        mut each: impl FnMut(&mut Held, Vec<u32>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let (format, later) = (Format::of(side)?, side.detach(key));
+        if let Some(mut rest) = self.wide.detach(key) {
+            while let Some(page) = self.wide.next_page(&mut rest)? {
+                let rows = format.read(&page)?;
+                self.brought.0.push(key);
+                self.brought.1 += rows.num_bytes();
+                let slots = side.restore(rows, |_| key)?;
+                each(side, slots)?;
+                if self.brought.1 > self.wide.room() / BROUGHT_PART {
+                    let (mut keys, _) = std::mem::take(&mut self.brought);
+                    keys.sort_unstable();
+                    keys.dedup();
+                    self.put(side, &keys)?;
+                }
+            }
+        }
+        let slots = side.attach(key, later);
+        each(side, slots)
+    }
+
+    /// The batch is over: what it has brought back is as all else in memory.
+    pub(super) fn settle(&mut self) {
+        self.brought = Default::default();
+    }
+
+    /// Those of some keys, for a checkpoint.
+    pub(super) fn captured(&self, side: &Held, keys: &[u32]) -> OperatorResult<Option<Parts<RecordBatch>>> {
+        let Some(snapshot) = self.wide.snapshot(keys) else { return Ok(None) };
+        let format = Format::of(side)?;
+        Ok(Some(Box::new(move |each| snapshot.read(|_, rows| each(format.read(rows)?)))))
+    }
+}

@@ -1,0 +1,162 @@
+//! A few keys that keep many times what memory has room for: their operators give what they give with all in memory, and stay within their room.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_connectors::schema::Field;
+use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
+use streamkeeper_sql::operators::harness::{Harness, batch};
+use streamkeeper_sql::operators::join::RegularJoin;
+use streamkeeper_sql::operators::spec::{
+    AggregateCall, AggregateFunction, GroupAggregateSpec, JoinKind, JoinSpec, RegularJoinSpec,
+};
+
+use crate::join_support::{Less, Random, bigint, lines, sorted, string};
+use crate::window::call;
+
+const ROOM: usize = 96 << 10;
+
+/// An operator with plenty of memory, and one with little.
+struct Both<F> {
+    make: F,
+    memories: [Arc<StateMemory>; 2],
+    tasks: [Harness; 2],
+    /// The most memory that each has had.
+    peaks: [usize; 2],
+}
+
+impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> Both<F> {
+    fn new(make: F) -> Self {
+        let memories =
+            [usize::MAX, ROOM].map(|limit| Arc::new(StateMemory::new(limit, std::env::temp_dir())));
+        let tasks =
+            memories.clone().map(|memory| Harness::restore_within(memory, make(), &[], 0, 1).unwrap());
+        Self { make, memories, tasks, peaks: [0; 2] }
+    }
+
+    /// What each gives for a batch.
+    fn push(&mut self, input: usize, batch: &RecordBatch) -> [Vec<String>; 2] {
+        self.tasks.iter_mut().for_each(|task| task.push(input, batch.clone()).unwrap());
+        self.peaks = [0, 1].map(|at| self.peaks[at].max(self.memories[at].used()));
+        self.tasks.each_mut().map(Harness::take)
+    }
+
+    /// Both go on from a checkpoint of the one with little memory.
+    fn restart(&mut self) {
+        let state = self.tasks[1].checkpoint(true).unwrap();
+        self.tasks = self
+            .memories
+            .clone()
+            .map(|memory| Harness::restore_within(memory, (self.make)(), &state, 0, 1).unwrap());
+    }
+
+    fn assert_bounded(&self, what: &str) {
+        let [plenty, little] = self.peaks;
+        assert!(plenty > 4 * ROOM && little < 2 * ROOM, "{what}: {little} bytes in place of {plenty}");
+    }
+}
+
+fn columns(side: &str) -> Vec<Field> {
+    vec![bigint(&format!("{side}k")), bigint(&format!("{side}v")), string(&format!("{side}s"))]
+}
+
+#[test]
+fn distinct_values_and_extremes_of_few_groups_need_little_memory() {
+    use AggregateFunction::{Count, Max, Min, Sum};
+    let input = columns("");
+    let calls: Vec<AggregateCall> =
+        [(Count, 1, true), (Count, 2, true), (Min, 1, false), (Max, 2, false), (Sum, 1, false)]
+            .map(|(function, column, distinct)| call(&input, function, &[column], distinct))
+            .to_vec();
+    for keys in [&[0][..], &[]] {
+        let results = calls.iter().map(|call| Field::new(call.name.clone(), call.data_type.clone()));
+        let spec = GroupAggregateSpec {
+            input: input.clone(),
+            keys: keys.to_vec(),
+            input_changelog: true,
+            emit_update_before: true,
+            output_changelog: true,
+            output: keys.iter().map(|key| input[*key].clone()).chain(results).collect(),
+            aggregates: calls.clone(),
+        };
+        let (mut both, mut random) = (Both::new(|| GroupAggregate::new(spec.clone())), Random(3));
+        let mut live = VecDeque::new();
+        // The oldest rows are the least, and go first: the minimum is on disk again and again.
+        for round in 0..150 {
+            let change = |row: u64| {
+                if round >= 75 || (round >= 20 && row.is_multiple_of(5)) {
+                    return live.pop_front().map(|row| format!("-D|{row}"));
+                }
+                let row =
+                    format!("{}|{}|s{}", random.below(3), round * 60 + random.below(400), random.below(9000));
+                live.push_back(row.clone());
+                Some(format!("+I|{row}"))
+            };
+            let changes: Vec<String> = (0..100).filter_map(change).collect();
+            if changes.is_empty() {
+                break;
+            }
+            let [expected, given] = both.push(0, &batch(&input, true, &lines(&changes)).unwrap());
+            assert_eq!(given, expected, "by {keys:?}, round {round}");
+            match round % 25 {
+                10 => drop(both.tasks[1].checkpoint(true).unwrap()),
+                24 => both.restart(),
+                _ => {}
+            }
+        }
+        assert!(live.is_empty());
+        both.assert_bounded(&format!("by {keys:?}"));
+    }
+}
+
+#[test]
+fn a_key_of_a_join_with_very_many_rows_needs_little_memory() {
+    let sides = [columns("l"), columns("r")];
+    for (kind, changelog) in
+        [(JoinKind::Inner, false), (JoinKind::Left, false), (JoinKind::Full, true), (JoinKind::Anti, true)]
+    {
+        let join = JoinSpec {
+            kind,
+            left: sides[0].clone(),
+            right: sides[1].clone(),
+            left_keys: vec![0],
+            right_keys: vec![0],
+            condition: Some(Arc::new(Less::new(1, 4))),
+            output: if kind == JoinKind::Anti { sides[0].clone() } else { sides.concat() },
+        };
+        let spec = RegularJoinSpec {
+            join,
+            left_changelog: changelog,
+            right_changelog: changelog,
+            output_changelog: true,
+        };
+        let (mut both, mut random) = (Both::new(|| RegularJoin::new(spec.clone())), Random(5));
+        let mut live = [Vec::new(), Vec::new()];
+        for round in 0..60 {
+            let input = usize::from(round % 4 == 3);
+            let (rows, values) = [(200, 5000), (2, 300)][input];
+            let change = |_| {
+                let live: &mut Vec<String> = &mut live[input];
+                if changelog && !live.is_empty() && random.below(4) == 0 {
+                    return format!("-D|{}", live.swap_remove(random.below(live.len() as u64) as usize));
+                }
+                let row =
+                    format!("{}|{}|some text {}", random.below(2), random.below(values), random.below(3));
+                live.push(row.clone());
+                if changelog { format!("+I|{row}") } else { row }
+            };
+            let changes: Vec<String> = (0..rows).map(change).collect();
+            let given = both.push(input, &batch(&sides[input], changelog, &lines(&changes)).unwrap());
+            // Rows that can be taken back are partners in any order.
+            let [expected, given] = given.map(|rows| if changelog { sorted(rows) } else { rows });
+            assert_eq!(given, expected, "{kind:?}, round {round}");
+            if round % 20 == 17 {
+                both.restart();
+            }
+        }
+        both.assert_bounded(&format!("{kind:?}"));
+    }
+}
