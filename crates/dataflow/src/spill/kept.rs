@@ -39,23 +39,24 @@ impl Kept {
         mut each: impl FnMut(u64, &[u8]),
     ) -> io::Result<()> {
         let Self { run, gone, .. } = self;
-        let mut at = 0;
-        let mut read = None;
-        for place in places {
-            let Some(found) = run.find(*place, at) else { continue };
-            at = found;
-            if !run.may_have(at, *place) {
-                continue;
-            }
-            if read != Some(at) {
+        let candidates = run.candidates(places);
+        let mut blocks = candidates.chunk_by(|one, other| one.1 == other.1);
+        let mut has_asked = false;
+        while let Some(places) = blocks.next() {
+            let at = places[0].1;
+            if has_asked || !run.read_at_once(at, buffer)? {
+                // A disk reads many blocks at a time in little more than it takes for one.
+                if !std::mem::replace(&mut has_asked, true) {
+                    blocks.clone().for_each(|places| run.ask_for(places[0].1));
+                }
                 run.read(at..at + 1, buffer)?;
-                read = Some(at);
             }
             let block = run.view(buffer, at, at);
-            for row in block.of(*place) {
-                if gone.set(block.before + row as u64) {
-                    each(*place, block.row(row));
-                }
+            for (place, _) in places {
+                block
+                    .of(*place)
+                    .filter(|row| gone.set(block.before + *row as u64))
+                    .for_each(|row| each(*place, block.row(row)));
             }
         }
         Ok(())

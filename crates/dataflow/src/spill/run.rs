@@ -69,9 +69,15 @@ impl Run {
         self.end
     }
 
-    /// Whether a block may have a place that would be in it.
-    pub(super) fn may_have(&self, block: usize, place: u64) -> bool {
-        self.filter.as_ref().is_none_or(|filter| filter.may_have(block, place))
+    /// Those of some places, which are in their order, that it may have, each with its block.
+    pub(super) fn candidates(&self, places: &[u64]) -> Vec<(u64, usize)> {
+        let sifted = self.filter.as_ref().map(|filter| filter.sift(places));
+        let mut from = 0;
+        let with_block = |place: &u64| {
+            from = self.find(*place, from)?;
+            Some((*place, from))
+        };
+        sifted.as_deref().unwrap_or(places).iter().filter_map(with_block).collect()
     }
 
     /// The block that has this place, if any has; it is not before the block `from`.
@@ -96,6 +102,26 @@ impl Run {
         let start = self.start(blocks.start);
         into.resize((self.start(blocks.end) - start) as usize, 0);
         self.file.read_exact_at(into, start)?;
+        self.check(blocks, into)
+    }
+
+    /// The same of one block, if the system has it in memory; false: it would have to wait for the disk, or cannot tell.
+    pub(super) fn read_at_once(&self, block: usize, into: &mut Vec<u8>) -> io::Result<bool> {
+        let start = self.start(block);
+        into.resize((self.start(block + 1) - start) as usize, 0);
+        if !system::read_at_once(&self.file, into, start) {
+            return Ok(false);
+        }
+        self.check(block..block + 1, into).map(|()| true)
+    }
+
+    /// Has the system read a block while other things are done.
+    pub(super) fn ask_for(&self, block: usize) {
+        system::ask_for(&self.file, self.start(block)..self.start(block + 1));
+    }
+
+    fn check(&self, blocks: Range<usize>, into: &[u8]) -> io::Result<()> {
+        let start = self.start(blocks.start);
         for block in blocks {
             let bytes = &into[(self.start(block) - start) as usize..(self.start(block + 1) - start) as usize];
             let checksum = bytes.first_chunk().map(|bytes| u32::from_le_bytes(*bytes));
@@ -115,6 +141,36 @@ impl Run {
         let start = self.start(first);
         Block::new(&bytes[(self.start(block) - start) as usize..(self.start(block + 1) - start) as usize])
     }
+}
+
+#[cfg(target_os = "linux")]
+mod system {
+    use std::fs::File;
+    use std::io::IoSliceMut;
+    use std::num::NonZeroU64;
+    use std::ops::Range;
+
+    use rustix::fs::{Advice, fadvise};
+    use rustix::io::{ReadWriteFlags, preadv2};
+
+    pub(super) fn read_at_once(file: &File, into: &mut [u8], start: u64) -> bool {
+        let bytes = into.len();
+        preadv2(file, &mut [IoSliceMut::new(into)], start, ReadWriteFlags::NOWAIT) == Ok(bytes)
+    }
+
+    pub(super) fn ask_for(file: &File, bytes: Range<u64>) {
+        // It is advice: what fails is told when the bytes are read.
+        let _ = fadvise(file, bytes.start, NonZeroU64::new(bytes.end - bytes.start), Advice::WillNeed);
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+mod system {
+    pub(super) fn read_at_once(_: &std::fs::File, _: &mut [u8], _: u64) -> bool {
+        false
+    }
+
+    pub(super) fn ask_for(_: &std::fs::File, _: std::ops::Range<u64>) {}
 }
 
 /// The time with which a row begins.
@@ -236,7 +292,6 @@ impl RunWriter {
         self.end_block()?;
         self.file.flush()?;
         self.run.blocks.shrink_to_fit();
-        self.run.filter.iter_mut().for_each(Filter::finish);
         Ok(self.run)
     }
 }

@@ -260,10 +260,7 @@ impl Cold {
         }
         let (mut ids, wide) = (state.table().ids(), wide_keys(state));
         ids.retain(|id| !state.is_bound(*id) && wide.binary_search(id).is_err());
-        let (mut first, others): (Vec<u32>, Vec<u32>) = ids.iter().partition(|id| !used.is_recent(**id));
-        first.extend(others);
-        first.truncate(ids.len().div_ceil(2));
-        used.begin();
+        let first = used.coldest(ids);
         if first.is_empty() {
             return Ok(false);
         }
@@ -457,9 +454,6 @@ fn come_back(
     used: &mut Used,
     (at, rows, marks): (usize, RecordBatch, Vec<Mark>),
 ) -> OperatorResult<()> {
-    if !used.has_marks() {
-        return state.add(at, rows);
-    }
     let (keys, count) = (key_columns(&rows, &states[at].keys)?, rows.num_rows());
     state.add(at, rows)?;
     let mut ids = Vec::new();
@@ -476,8 +470,7 @@ fn rebuild(state: &mut impl ByKey, states: &[Declared], used: &mut Used) -> Oper
     for ids in ids.chunks(keys_at_once(state)) {
         for (at, declared) in states.iter().enumerate() {
             let (rows, owners) = rows_of(state, at, declared, ids)?;
-            let marks = owners.iter().filter(|_| used.has_marks());
-            let marks = marks.map(|owner| used.mark(at, ids[*owner as usize])).collect();
+            let marks = owners.iter().map(|owner| used.mark(at, ids[*owner as usize])).collect();
             stays.push((at, rows, marks));
         }
     }

@@ -12,12 +12,16 @@ use streamkeeper_dataflow::time::Timestamp;
 use crate::operators::idle::Idle;
 use crate::operators::keys::GroupTable;
 
+/// A use adds 2 to the heat of a key, which is halved whenever keys are put away. So a key that was used often outlasts those that were used once, but
+/// not for long.
+const HOTTEST: u8 = 7;
+
 /// By key. An operator tells it of the keys of each batch.
 pub struct Used {
     /// Of each state.
     idle: Vec<Idle>,
-    /// By key: whether it was used since keys were last put away. Not kept while there is much room.
-    recently: Vec<bool>,
+    /// By key: how much it was used of late, up to [`HOTTEST`]. Not kept while there is much room.
+    heat: Vec<u8>,
     pub(super) is_tight: bool,
     /// The turn of the checkpoints, from 0. What came before the first one is not asked for.
     pub(super) turn: u32,
@@ -33,6 +37,7 @@ pub(super) struct Mark {
     /// When what a state has of it is forgotten.
     pub(super) end: Timestamp,
     turn: u32,
+    heat: u8,
 }
 
 impl Default for Used {
@@ -45,7 +50,7 @@ impl Used {
     pub(super) fn new(ttl: &[Duration]) -> Self {
         Self {
             idle: ttl.iter().copied().map(Idle::new).collect(),
-            recently: Vec::new(),
+            heat: Vec::new(),
             is_tight: false,
             turn: 0,
             turns: Vec::new(),
@@ -68,10 +73,10 @@ impl Used {
             idle.touch(ids);
         }
         if self.is_tight {
-            note(&mut self.recently, ids, true);
+            note(&mut self.heat, ids, |heat| (heat + 2).min(HOTTEST));
         }
         if self.turn > 0 {
-            note(&mut self.turns, ids, self.turn);
+            note(&mut self.turns, ids, |_| self.turn);
         }
     }
 
@@ -104,30 +109,37 @@ impl Used {
     /// What is known of a key, for [`Used::come_back`].
     pub(super) fn mark(&self, state: usize, id: u32) -> Mark {
         let turn = self.turns.get(id as usize).copied().unwrap_or_default();
-        Mark { end: self.end_of(state, id), turn }
+        Mark {
+            end: self.end_of(state, id),
+            turn,
+            heat: self.heat.get(id as usize).copied().unwrap_or_default(),
+        }
     }
 
     /// The mark of a key that comes back from disk: whatever it was there, the next checkpoint has it from here.
     pub(super) fn returning(&self, end: Timestamp) -> Mark {
-        Mark { end, turn: self.turn }
+        Mark { end, turn: self.turn, heat: 1 }
     }
 
-    /// Whether keys have marks.
-    pub(super) fn has_marks(&self) -> bool {
-        self.ends() || self.turn > 0
-    }
-
-    pub(super) fn is_recent(&self, id: u32) -> bool {
-        self.recently.get(id as usize).copied().unwrap_or(false)
-    }
-
-    /// What counts as recent begins now.
-    pub(super) fn begin(&mut self) {
-        self.recently.clear();
+    /// The half of some keys that was used least of late, in their order. What was used until now counts less from here on.
+    pub(super) fn coldest(&mut self, mut ids: Vec<u32>) -> Vec<u32> {
+        let heat = |id: &u32| usize::from(self.heat.get(*id as usize).copied().unwrap_or(0));
+        let mut counts = [0; HOTTEST as usize + 1];
+        ids.iter().for_each(|id| counts[heat(id)] += 1);
+        let mut left = ids.len().div_ceil(2);
+        for count in &mut counts {
+            *count = left.min(*count);
+            left -= *count;
+        }
+        ids.retain(|id| counts[heat(id)].checked_sub(1).map(|fewer| counts[heat(id)] = fewer).is_some());
+        self.heat.iter_mut().for_each(|heat| *heat /= 2);
+        // Other keys get these ids.
+        note(&mut self.heat, &ids, |_| 0);
+        ids
     }
 
     pub(super) fn renumber(&mut self, keys: &Renumbering) {
-        keys.apply(&mut self.recently);
+        keys.apply(&mut self.heat);
         keys.apply(&mut self.turns);
         self.idle.iter_mut().for_each(|idle| idle.renumber(keys));
     }
@@ -142,8 +154,11 @@ impl Used {
         if let Some(idle) = self.idle.get_mut(state) {
             idle.come_back(ids.iter().copied().zip(marks.iter().map(|mark| mark.end)));
         }
-        for (id, mark) in ids.iter().zip(marks).filter(|_| self.turn > 0) {
-            note(&mut self.turns, &[*id], mark.turn);
+        for (id, mark) in ids.iter().zip(marks) {
+            note(&mut self.heat, &[*id], |_| mark.heat);
+            if self.turn > 0 {
+                note(&mut self.turns, &[*id], |_| mark.turn);
+            }
         }
     }
 
@@ -168,12 +183,12 @@ impl Used {
     }
 }
 
-/// Puts a value at the place of each id.
-fn note<T: Copy + Default>(values: &mut Vec<T>, ids: &[u32], value: T) {
+/// Changes the value at the place of each id.
+fn note<T: Copy + Default>(values: &mut Vec<T>, ids: &[u32], change: impl Fn(T) -> T) {
     for id in ids.iter().filter(|id| **id < u32::MAX).map(|id| *id as usize) {
         if id >= values.len() {
             values.resize(id + 1, T::default());
         }
-        values[id] = value;
+        values[id] = change(values[id]);
     }
 }
