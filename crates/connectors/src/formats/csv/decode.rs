@@ -152,6 +152,7 @@ impl CsvDecoder {
     }
 
     /// An empty line, and what ends the file without being a record. `None`: neither is here.
+    #[inline(never)]
     fn no_row(&mut self, bytes: &[u8], start: usize, eof: bool) -> Option<Record> {
         let delimiter = self.options.delimiter;
         if let Some(length) = is_blank(&bytes[start..], delimiter) {
@@ -209,7 +210,7 @@ impl CsvDecoder {
             let Some(next) = self.line_end(bytes, end, eof) else { return Ok(Record::Incomplete) };
             if !last {
                 self.missing_fields(bytes, start, end, index + 1)?;
-            } else {
+            } else if count < self.columns.len() {
                 self.columns[count..].iter_mut().flatten().for_each(Column::push_null);
             }
             return Ok(Record::Row(next));
