@@ -15,8 +15,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-ON_FLINK = Path(__file__).parents[2] / "crates/streamkeeper/src/nexmark/OnFlink.java"
-PACKAGES = ["lang", "util", "net", "io", "nio", "time", "util.concurrent", "util.concurrent.atomic"]
+from engines import command
 
 SETTINGS = """
 SET 'parallelism.default' = '1';
@@ -59,13 +58,9 @@ def run(args: argparse.Namespace, query: str, flink: str | None, backend: str) -
         settings = SETTINGS.format(directory=directory, backend=backend, memory=args.memory)
         script, report = Path(directory, "query.sql"), Path(directory, "report")
         script.write_text(settings + QUERIES[query].format(keys=args.keys, rows=args.keys * 3 // 2))
-        if flink:
-            opens = [f"--add-opens=java.base/java.{package}=ALL-UNNAMED" for package in PACKAGES]
-            command = ["java", f"-Xmx{args.heap}", *opens, "-cp", f"{flink}/lib/*", str(ON_FLINK), str(script)]
-        else:
-            command = [args.binary, "sql", "--quiet", "-f", str(script), "--report", str(report)]
+        arguments = command(args.binary, flink, script, args.heap) + ([] if flink else ["--report", str(report)])
         with open(f"{directory}/output", "w+") as output, open(f"{directory}/errors", "w+") as errors:
-            if subprocess.run(command, stdout=output, stderr=errors, check=False).returncode != 0:
+            if subprocess.run(arguments, stdout=output, stderr=errors, check=False).returncode != 0:
                 sys.exit(f"{query} failed: {Path(errors.name).read_text()[-3000:]}")
             text = Path(output.name if flink else report).read_text()
         return json.loads(text.splitlines()[-1])

@@ -103,6 +103,14 @@ pub(crate) struct BenchArgs {
     /// The program to measure, such as another release [default: this one].
     #[arg(long, value_name = "PATH")]
     engine: Option<PathBuf>,
+    /// Set a configuration key for each query, in both engines; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = set_statement)]
+    set: Vec<String>,
+}
+
+fn set_statement(pair: &str) -> Result<String, String> {
+    let (key, value) = pair.split_once('=').ok_or("it must be KEY=VALUE")?;
+    Ok(format!("SET '{}' = '{}';\n", key.trim().replace('\'', "''"), value.replace('\'', "''")))
 }
 
 impl BenchArgs {
@@ -296,7 +304,7 @@ fn script(args: &BenchArgs, checkpoints: &Path, tables: &[(Kind, String)], state
         let options = options.unwrap_or("'connector' = 'filesystem', 'path' = '/', 'format' = 'csv'");
         ddl = ddl.replace(&format!("${{{}}}", table.name()), options);
     }
-    format!("SET 'parallelism.default' = '{}';\n{ddl}{statements}", args.parallelism)
+    format!("SET 'parallelism.default' = '{}';\n{ddl}{}{statements}", args.parallelism, args.set.concat())
 }
 
 fn directory() -> Result<TempDir, Failure> {

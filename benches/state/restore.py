@@ -1,0 +1,109 @@
+#!/usr/bin/env python3
+"""Fills an aggregation with state, kills it, starts it from its checkpoint, and tells how long the first row takes: in Streamkeeper, and in Flink with RocksDB.
+
+    FLINK_HOME=/opt/flink restore.py BINARY [--keys 1000000] [--bytes 10000] [--memory 512m]
+
+Each key keeps a random text of so many bytes. The time is from the start of the process. It needs room on the disk for three times the state.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from engines import command
+
+SCRIPT = """
+SET 'parallelism.default' = '1';
+SET 'restart-strategy.type' = 'none';
+SET 'execution.checkpointing.interval' = '30s';
+SET 'execution.checkpointing.incremental' = 'true';
+SET 'execution.checkpointing.dir' = 'file://{directory}/checkpoints';
+SET 'state.backend.type' = 'rocksdb';
+SET 'taskmanager.memory.managed.size' = '{memory}';
+SET 'io.tmp.dirs' = '{directory}/local';
+CREATE TABLE texts (k BIGINT, t STRING) WITH ('connector' = 'datagen', 'rows-per-second' = '1000000000', 'fields.k.kind' = 'sequence',
+  'fields.k.start' = '1', 'fields.k.end' = '{keys}', 'fields.t.length' = '{bytes}');
+CREATE TABLE ticks (t STRING) WITH ('connector' = 'datagen', 'rows-per-second' = '20', 'fields.t.length' = '5');
+CREATE TABLE told (k BIGINT, t STRING) WITH ('connector' = 'print');
+INSERT INTO told SELECT k, t FROM (
+  SELECT k, LAST_VALUE(t) AS t FROM (SELECT k, IF(k = {keys}, 'full', t) AS t FROM texts UNION ALL SELECT 0, t FROM ticks) GROUP BY k
+) WHERE CHAR_LENGTH(t) < 10;
+"""
+
+
+@contextmanager
+def until(word: str, arguments: list[str], directory: Path) -> Iterator[None]:
+    """A job has printed a row with this word, and is killed afterwards."""
+    output, errors = directory / "output", directory / "errors"
+    with output.open("w") as out, errors.open("w") as err:
+        process = subprocess.Popen(arguments, stdout=out, stderr=err)
+    try:
+        while word not in output.read_text():
+            if process.poll() is not None:
+                sys.exit(errors.read_text()[-3000:])
+            time.sleep(0.05)
+        yield
+    finally:
+        process.kill()
+        process.wait()
+        subprocess.run(["find", directory / "local", "-mindepth", "1", "-delete"], check=True)
+
+
+def latest(directory: Path) -> tuple[int, Path]:
+    """The number of the last complete checkpoint, and its directory."""
+    found = [(int(path.parent.name[4:]), path.parent) for path in directory.glob("checkpoints/*/chk-*/_metadata")]
+    return max(found, default=(0, directory))
+
+
+def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> tuple[int, float]:
+    """The bytes of the checkpoint, and the seconds to the first row."""
+    script = directory / "query.sql"
+    (directory / "local").mkdir()
+    script.write_text(SCRIPT.format(directory=directory, memory=args.memory, keys=args.keys, bytes=args.bytes))
+    arguments = command(args.binary, flink, script)
+    with until("full", arguments, directory):
+        # The next one may have begun before the last row.
+        wanted = latest(directory)[0] + 2
+        while latest(directory)[0] < wanted:
+            time.sleep(0.5)
+        time.sleep(2)
+    checkpoint = latest(directory)[1]
+    size = sum(path.stat().st_size for path in directory.glob("checkpoints/**/*") if path.is_file())
+    if flink:
+        script.write_text(f"SET 'execution.state-recovery.path' = 'file://{checkpoint}';{script.read_text()}")
+    else:
+        arguments += ["--from-checkpoint", str(directory / "checkpoints")]
+    began = time.monotonic()
+    # An update, since key 0 was there before.
+    with until("+U[0,", arguments, directory):
+        seconds = time.monotonic() - began
+        if "+I[0," in (directory / "output").read_text():
+            sys.exit("the state was not restored")
+    return size, seconds
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary")
+    parser.add_argument("--keys", type=int, default=1_000_000)
+    parser.add_argument("--bytes", type=int, default=10_000)
+    parser.add_argument("--memory", default="512m", help="for state, in each engine")
+    parser.add_argument("--directory", help="for state and checkpoints [default: that for temporary files]")
+    args = parser.parse_args()
+    home = os.environ.get("FLINK_HOME")
+    for name, flink in [("Streamkeeper", None), *([("Flink", home)] if home else [])]:
+        with tempfile.TemporaryDirectory(dir=args.directory) as directory:
+            size, seconds = measure(args, flink, Path(directory))
+        print(f"{name:<14}{size / 1e9:6.1f} GB, the first row after {seconds:.1f} s", flush=True)
+
+
+if __name__ == "__main__":
+    main()
