@@ -24,7 +24,7 @@ const WATERMARK: &str = "watermark";
 const WATERMARK_TYPES: [&str; 2] = ["i64", "BIGINT"];
 /// About so many rows are sorted into key groups at a time, of about so many bytes: their text is put together.
 const PASS_ROWS: usize = 1 << 18;
-const PASS_BYTES: usize = 1 << 28;
+const PASS_BYTES: usize = 1 << 25;
 /// Rows that are written in one piece.
 const FRAME_ROWS: usize = 1 << 16;
 
@@ -203,17 +203,17 @@ pub fn captured_spilled(states: Vec<(&'static str, String)>, rows: Snapshot, for
             }
             Ok::<_, OperatorError>(())
         };
-        let (mut last, mut rows_held) = (0, 0);
+        let (mut last, mut rows_held, mut bytes_held) = (0, 0, 0);
         rows.read(|place, row| {
-            let is_full = rows_held >= FRAME_ROWS && place != last;
+            let is_full = (rows_held >= FRAME_ROWS || bytes_held >= PART_BYTES) && place != last;
             if key_group_of(place) != key_group_of(last) || is_full {
                 write(&mut held, key_group_of(last))?;
-                rows_held = 0;
+                (rows_held, bytes_held) = (0, 0);
             }
             last = place;
             if let Some((state, row)) = format.state_of(row) {
                 held[state].push(row);
-                rows_held += 1;
+                (rows_held, bytes_held) = (rows_held + 1, bytes_held + row.len());
             }
             Ok(())
         })?;

@@ -29,10 +29,10 @@ const PAUSE: Duration = Duration::from_secs(60);
 const REST: u32 = 8;
 
 /// Rows that come back are given to the operator when they are this large together.
-const FETCHED_BYTES: usize = 64 << 20;
+const FETCHED_BYTES: usize = 16 << 20;
 
 /// Rows are turned into columns in pieces of about this size.
-const PIECE_BYTES: usize = 256 << 20;
+const PIECE_BYTES: usize = 16 << 20;
 
 pub(super) struct Cold {
     share: MemoryShare,
