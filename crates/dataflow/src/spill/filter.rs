@@ -1,32 +1,33 @@
 //! Says of most places that a run does not have that it has not, without a look at its index or at the disk.
 //!
-//! A Bloom filter of lines of 32 bytes, with a bit in each of a line's eight words for each place, as in Parquet's files. A place costs one miss of the
-//! processor's cache, and those of many places overlap.
+//! A Bloom filter of lines of 32 bytes, with a bit in each of a line's four words for each place. A place costs one miss of the processor's cache, and those
+//! of many places overlap. When memory is short a filter is folded to half its size: it errs more often then, but never about a place that is there.
 
-/// With these about one in 60 is looked for in vain.
-const BITS_A_ROW: usize = 10;
+/// With these about one in 100 is looked for in vain; with half as many one in 14, with a quarter one in 3.
+const BITS_A_ROW: usize = 12;
 
-const LINE_BITS: usize = 256;
+const WORDS: usize = 4;
 
-const SALTS: [u32; 8] =
-    [0x47b6_137b, 0x4497_4d91, 0x8824_ad5b, 0xa2b7_289d, 0x7054_95c7, 0x2df1_424b, 0x9efc_4947, 0x5c6b_fb31];
+/// The number of lines is a multiple of this, so that the filter can be folded four times.
+const FOLDED_LINES: usize = 16;
 
 #[derive(Debug, Clone, Copy, Default)]
 #[repr(align(32))]
-struct Line([u32; 8]);
+struct Line([u64; WORDS]);
 
+/// One without lines lets all places pass.
 #[derive(Debug)]
 pub(super) struct Filter(Vec<Line>);
 
 impl Filter {
-    /// For a run of about so many rows.
-    pub(super) fn new(rows: u64) -> Self {
-        Self(vec![Line::default(); Self::bytes_for(rows) / size_of::<Line>()])
+    /// One of at most so many bytes.
+    pub(super) fn new(bytes: usize) -> Self {
+        Self(vec![Line::default(); bytes / size_of::<Line>() / FOLDED_LINES * FOLDED_LINES])
     }
 
-    /// How much memory one for so many rows takes.
+    /// How much memory one for so many rows takes if there is room.
     pub(super) fn bytes_for(rows: u64) -> usize {
-        (rows as usize * BITS_A_ROW).div_ceil(LINE_BITS).max(1) * size_of::<Line>()
+        (rows as usize * BITS_A_ROW / 8).next_multiple_of(FOLDED_LINES * size_of::<Line>())
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -36,14 +37,19 @@ impl Filter {
     pub(super) fn add(&mut self, places: &[u64]) {
         for place in places {
             let (line, bits) = self.bits(*place);
-            self.0[line].0.iter_mut().zip(bits).for_each(|(word, bit)| *word |= bit);
+            let Some(line) = self.0.get_mut(line) else { return };
+            line.0.iter_mut().zip(bits).for_each(|(word, bit)| *word |= bit);
         }
     }
 
     /// Those of some places that the run may have.
     pub(super) fn sift(&self, places: &[u64]) -> Vec<u64> {
+        let mut kept = places.to_vec();
+        if self.0.is_empty() {
+            return kept;
+        }
         // Without a branch on what is read, which would make each place wait for the one before.
-        let (mut kept, mut count) = (vec![0; places.len()], 0);
+        let mut count = 0;
         for place in places {
             let (line, bits) = self.bits(*place);
             let missing =
@@ -55,12 +61,32 @@ impl Filter {
         kept
     }
 
-    /// The line of a place, and its bit in each word.
-    fn bits(&self, place: u64) -> (usize, [u32; 8]) {
+    /// Gives back half of its memory, or all if it cannot be folded any more.
+    pub(super) fn fold(&mut self) {
+        let (pairs, []) = self.0.as_chunks() else { return self.0 = Vec::new() };
+        self.0 = pairs
+            .iter()
+            .map(|[one, other]: &[Line; 2]| Line(std::array::from_fn(|at| one.0[at] | other.0[at])))
+            .collect();
+    }
+
+    /// For each byte that [`Filter::fold`] gives back, how many more of the places that are not there then pass a filter of so many rows.
+    pub(super) fn cost_of_folding(&self, rows: u64) -> f64 {
+        let passing = |bytes: usize| {
+            (1.0 - (-(WORDS as f64) * rows as f64 / (8 * bytes) as f64).exp()).powi(WORDS as i32)
+        };
+        match self.bytes() {
+            0 => f64::INFINITY,
+            bytes => (passing(bytes / 2) - passing(bytes)) / (bytes / 2) as f64,
+        }
+    }
+
+    /// The line of a place, and its bit in each word. Of half as many lines it is half the number.
+    fn bits(&self, place: u64) -> (usize, [u64; WORDS]) {
         let mixed = place.wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let mixed = (mixed ^ mixed >> 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let line = ((mixed >> 32) * self.0.len() as u64) >> 32;
-        (line as usize, SALTS.map(|salt| 1 << ((mixed as u32).wrapping_mul(salt) >> 27)))
+        (line as usize, [8, 14, 20, 26].map(|shift| 1 << (mixed >> shift & 63)))
     }
 }
 
@@ -70,16 +96,19 @@ mod tests {
     use crate::key_group::hash_i64;
 
     #[test]
-    fn what_is_there_is_found_and_little_else() {
+    fn what_is_there_is_found_however_often_it_is_folded_and_little_else() {
         let of_keys: fn(i64) -> u64 = |key| hash_i64(key) & 0x007f_ffff_ffff_ffff;
         for place in [of_keys, i64::cast_unsigned] {
-            let [there, others] =
-                [0..10_000, 10_000..110_000].map(|keys| keys.map(place).collect::<Vec<_>>());
-            let mut filter = Filter::new(10_000);
+            let [there, others] = [0..10_000, 10_000..60_000].map(|keys| keys.map(place).collect::<Vec<_>>());
+            let mut filter = Filter::new(Filter::bytes_for(10_000));
             there.chunks(130).for_each(|block| filter.add(block));
-            assert_eq!(filter.sift(&there), there);
-            let wrong = filter.sift(&others).len();
-            assert!(wrong < 2_000, "{wrong} of 100,000");
+            for most_wrong in [600, 4_000, 17_000, 50_000, 50_000, 50_000, 50_000] {
+                assert_eq!(filter.sift(&there), there);
+                let wrong = filter.sift(&others).len();
+                assert!(wrong <= most_wrong, "{wrong} of 50,000");
+                filter.fold();
+            }
+            assert_eq!(filter.bytes(), 0);
         }
     }
 }

@@ -78,7 +78,7 @@ pub struct Spilled {
     /// The latest checkpoint has what was written up to this turn. Runs from before and behind it are not merged, so that only new rows are written
     /// for the next one.
     saved: Option<u32>,
-    /// For all filters; of runs for which it has no room there are none.
+    /// For all filters.
     filter_bytes: usize,
     runs: Vec<Kept>,
     merging: Option<Merging>,
@@ -149,23 +149,31 @@ impl Spilled {
         write: impl FnOnce(&mut Rows<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         self.filter_bytes = memory / FILTER_PART;
-        let run = self.writer(rows, &[]).map_err(|error| self.failed(&error))?;
+        let run = self.writer(rows, self.rows() + rows).map_err(|error| self.failed(&error))?;
         let mut rows = Rows { run, directory: &self.directory };
         write(&mut rows)?;
         let run = rows.run.finish().map_err(|error| self.failed(&error))?;
-        if run.rows() > 0 {
-            self.runs.push(Kept::new(run, turn));
-        }
+        self.keep(Kept::new(run, turn));
         self.merge();
         Ok(())
     }
 
-    /// For a run that takes the place of some others.
-    fn writer(&self, rows: u64, others: &[Kept]) -> io::Result<RunWriter> {
-        let stays = |kept: &&Kept| !others.iter().any(|other| Arc::ptr_eq(&other.run, &kept.run));
-        let filters: usize = self.runs.iter().filter(stays).map(|kept| kept.run.filter_bytes()).sum();
-        let with_filter = filters + Filter::bytes_for(rows) <= self.filter_bytes;
-        RunWriter::new(&self.directory, rows, with_filter, self.has_ends)
+    /// For a run of so many rows, of `all` that there are with it. Its filter has their part of the memory for filters; a small one costs little, and has more.
+    fn writer(&self, rows: u64, all: u64) -> io::Result<RunWriter> {
+        let part = (self.filter_bytes as f64 * rows as f64 / all.max(1) as f64) as usize;
+        let bytes = Filter::bytes_for(rows).min(part.max(self.filter_bytes / MOST_RUNS));
+        RunWriter::new(&self.directory, bytes, self.has_ends)
+    }
+
+    /// Keeps another run, and makes room for its filter where that costs least.
+    fn keep(&mut self, run: Kept) {
+        self.runs.extend((run.rows() > 0).then_some(run));
+        let runs = || self.runs.iter().map(|kept| &kept.run);
+        while runs().map(|run| run.filter().bytes()).sum::<usize>() > self.filter_bytes {
+            let costs = runs().map(|run| (run.filter().cost_of_folding(run.rows()), run));
+            let Some((_, run)) = costs.min_by(|one, other| one.0.total_cmp(&other.0)) else { return };
+            run.filter().fold();
+        }
     }
 
     /// Takes out the rows of these places, which are in their order and differ. Another key may have the same place as one that is looked for:
@@ -303,7 +311,7 @@ impl Spilled {
         };
         let Some(runs) = worth(new).or_else(|| worth(saved)) else { return Ok(()) };
         let (rows, turn) = (runs.iter().map(Kept::rows).sum(), runs.iter().map(|kept| kept.turn).max());
-        let (writer, is_given_up) = (self.writer(rows, &runs)?, Arc::new(AtomicBool::new(false)));
+        let (writer, is_given_up) = (self.writer(rows, self.rows())?, Arc::new(AtomicBool::new(false)));
         let (from, given_up) = (runs.iter().map(|kept| kept.run.clone()).collect(), is_given_up.clone());
         let ended = self.has_ends.then_some(self.now);
         let work = spawn(move || merged(runs, writer, (ended, turn.unwrap_or_default()), &given_up))?;
@@ -331,9 +339,7 @@ impl Spilled {
             merged.take(&taken, &mut self.buffer, |_, _| ())?;
             removed.iter().try_for_each(|places| merged.remove(places))?;
             self.runs.retain(|kept| !from.iter().any(|run| Arc::ptr_eq(run, &kept.run)));
-            if merged.rows() > 0 {
-                self.runs.push(merged);
-            }
+            self.keep(merged);
         }
         Ok(())
     }

@@ -10,8 +10,10 @@ use std::io::{self, BufWriter, ErrorKind, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard};
 
 use super::filter::Filter;
+use crate::channel::lock;
 use crate::time::Timestamp;
 
 const HEAD: usize = 16;
@@ -27,7 +29,8 @@ pub(super) struct Run {
     blocks: Vec<(u64, u64)>,
     end: u64,
     rows: u64,
-    filter: Option<Filter>,
+    /// Others may read the run while it is folded.
+    filter: Mutex<Filter>,
     /// When its last row is forgotten.
     last_end: Timestamp,
 }
@@ -57,11 +60,11 @@ impl Run {
 
     /// Bytes in memory.
     pub(super) fn bytes(&self) -> usize {
-        self.blocks.capacity() * size_of::<(u64, u64)>() + self.filter_bytes()
+        self.blocks.capacity() * size_of::<(u64, u64)>() + self.filter().bytes()
     }
 
-    pub(super) fn filter_bytes(&self) -> usize {
-        self.filter.as_ref().map_or(0, Filter::bytes)
+    pub(super) fn filter(&self) -> MutexGuard<'_, Filter> {
+        lock(&self.filter)
     }
 
     /// Bytes on disk.
@@ -71,13 +74,13 @@ impl Run {
 
     /// Those of some places, which are in their order, that it may have, each with its block.
     pub(super) fn candidates(&self, places: &[u64]) -> Vec<(u64, usize)> {
-        let sifted = self.filter.as_ref().map(|filter| filter.sift(places));
+        let sifted = self.filter().sift(places);
         let mut from = 0;
         let with_block = |place: &u64| {
             from = self.find(*place, from)?;
             Some((*place, from))
         };
-        sifted.as_deref().unwrap_or(places).iter().filter_map(with_block).collect()
+        sifted.iter().filter_map(with_block).collect()
     }
 
     /// The block that has this place, if any has; it is not before the block `from`.
@@ -236,10 +239,10 @@ pub(super) struct RunWriter {
 }
 
 impl RunWriter {
-    /// A run in `directory` of about so many rows, with a filter or without. `has_ends`: each row begins with the time at which it is forgotten.
-    pub(super) fn new(directory: &Path, rows: u64, with_filter: bool, has_ends: bool) -> io::Result<Self> {
+    /// A run in `directory` with a filter of so many bytes. `has_ends`: each row begins with the time at which it is forgotten.
+    pub(super) fn new(directory: &Path, filter_bytes: usize, has_ends: bool) -> io::Result<Self> {
         let file = tempfile::tempfile_in(directory)?;
-        let filter = with_filter.then(|| Filter::new(rows));
+        let filter = Mutex::new(Filter::new(filter_bytes));
         let last_end = if has_ends { Timestamp::MIN } else { Timestamp::MAX };
         let run = Run { file: file.try_clone()?, blocks: Vec::new(), end: 0, rows: 0, filter, last_end };
         let file = BufWriter::with_capacity(WRITE_BYTES, file);
@@ -276,9 +279,7 @@ impl RunWriter {
         let checksum = crc32fast::hash(&bytes[4..]);
         bytes[..4].copy_from_slice(&checksum.to_le_bytes());
         self.file.write_all(&bytes)?;
-        if let Some(filter) = &mut self.run.filter {
-            filter.add(&self.places);
-        }
+        self.run.filter().add(&self.places);
         self.run.blocks.push((first, self.run.end));
         self.run.end += bytes.len() as u64;
         self.run.rows += self.places.len() as u64;

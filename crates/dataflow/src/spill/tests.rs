@@ -140,17 +140,18 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
 
 #[test]
 fn filters_have_a_part_of_the_memory_together() {
-    // A filter takes a little more than that, since each block has whole lines.
-    let part = Filter::bytes_for(1_000) * 7 / 2;
+    let part = Filter::bytes_for(10_000) * 5 / 2;
     let mut both = Both::new(part * FILTER_PART);
-    (0..5).for_each(|run| both.add(run * 1_000..(run + 1) * 1_000, "a"));
-    let filters = |both: &Both| -> Vec<bool> {
-        both.spilled.runs.iter().map(|kept| kept.run.filter_bytes() > 0).collect()
-    };
-    assert_eq!(filters(&both), [true, true, true, false, false]);
-    both.take(0..2_500);
-    both.add(0..2_000, "b");
-    assert_eq!(filters(&both), [true, false, false, true], "there is room again");
+    for run in 0..5 {
+        both.add(run * 10_000..(run + 1) * 10_000, "a");
+        let filters: Vec<usize> = both.spilled.runs.iter().map(|kept| kept.run.filter().bytes()).collect();
+        assert!(
+            filters.iter().sum::<usize>() <= part && filters.iter().all(|bytes| *bytes >= part / 16),
+            "{filters:?}"
+        );
+    }
+    both.take((0..50_000).step_by(7));
+    both.check();
 }
 
 #[test]
