@@ -70,7 +70,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     /// Makes room for so many records. `keys` says which keys these have, if that matters.
     pub(crate) fn make_room(&mut self, records: usize, keys: impl FnOnce(&mut Wanted)) -> OperatorResult<()> {
         let for_disk = self.panes.panes.iter().flat_map(|pane| &pane.disk).map(|disk| disk.bytes()).sum();
-        if !self.room.is_tight(&self.panes, for_disk, records) {
+        if !self.room.is_tight(&self.panes, for_disk, records)? {
             return Ok(());
         }
         let mut wanted = self.room.wanted(records);

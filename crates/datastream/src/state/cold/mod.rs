@@ -42,7 +42,7 @@ impl Cold {
         records: usize,
         keys: impl FnOnce(&H, &mut Wanted),
     ) -> OperatorResult<()> {
-        if !self.room.is_tight(hot, self.disk.bytes(), records) && self.disk.is_empty() {
+        if !self.room.is_tight(hot, self.disk.bytes(), records)? && self.disk.is_empty() {
             return Ok(());
         }
         let mut wanted = self.room.wanted(records);

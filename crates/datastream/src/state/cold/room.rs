@@ -162,10 +162,12 @@ impl Room {
     }
 
     /// Counts what `hot` needs with so many `records` more, beside what is needed `for_disk`. True: it matters which keys are used.
-    pub(crate) fn is_tight(&mut self, hot: &dyn Measured, for_disk: usize, records: usize) -> bool {
-        if self.share.memory().limit() == usize::MAX {
-            return false;
-        }
+    pub(crate) fn is_tight(
+        &mut self,
+        hot: &dyn Measured,
+        for_disk: usize,
+        records: usize,
+    ) -> OperatorResult<bool> {
         let keys = hot.keys();
         if keys > 0 && self.unmeasured >= keys.min(MEASURE_AFTER) {
             self.round += 1;
@@ -175,8 +177,16 @@ impl Room {
         self.for_disk = for_disk;
         let needs = self.needs(hot, records);
         self.is_too_large = self.share.is_too_large(needs);
+        if !self.is_too_large {
+            self.check_growth(hot, records)?;
+        }
         let memory = self.share.memory();
-        self.is_too_large || (memory.used() > memory.limit() / 2 && needs > self.share.part() / 2)
+        Ok(self.is_too_large || (memory.used() > memory.limit() / 2 && needs > self.share.part() / 2))
+    }
+
+    /// No keys leave: fails if the memory of the process is nearly gone.
+    fn check_growth(&self, hot: &dyn Measured, records: usize) -> OperatorResult<()> {
+        self.share.check_growth(hot.bytes(records).saturating_sub(hot.bytes(0)))
     }
 
     /// With room for the copy that a checkpoint takes of what is in memory.
@@ -193,7 +203,7 @@ impl Room {
         wanted: &Wanted,
         put_away: impl FnOnce(&mut H, &Choice) -> OperatorResult<bool>,
     ) -> OperatorResult<()> {
-        let Some(choice) = self.choose(hot, wanted) else { return Ok(()) };
+        let Some(choice) = self.choose(hot, wanted) else { return self.check_growth(hot, wanted.records) };
         let (begun, keys) = (Instant::now(), hot.keys());
         let is_done = put_away(hot, &choice)?;
         let has_left = keys.saturating_sub(hot.keys());
