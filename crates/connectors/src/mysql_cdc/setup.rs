@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::layout::Kind;
 use super::place::{Gtids, Offset};
@@ -13,6 +13,9 @@ use super::statements::Catalog;
 use super::{Settings, Start};
 use crate::schema::TypeKind;
 use crate::zone::Zone;
+
+/// How often it is tried to find a moment at which no table changes its columns.
+const MOST_TRIES: u32 = 100;
 
 /// What the server's variables have to be, if it has them.
 const NEEDED: [(&str, &str); 7] = [
@@ -48,14 +51,19 @@ pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
 impl Settings {
     /// The progress of a job that has read nothing.
     pub(super) fn begin(&self, server: &mut Server) -> OperatorResult<Progress> {
-        // Tables that are the same before and after a place was taken are so at that place.
         let (mut tables, mut at) = (self.tables(server)?, Place::default());
-        while self.start != Start::Snapshot {
+        // Tables that are the same before and after a place was taken are so at that place.
+        let (mut is_settled, mut tries) = (self.start == Start::Snapshot, 0);
+        while !is_settled {
+            if tries == MOST_TRIES {
+                return Err(OperatorError::recoverable(format!(
+                    "the tables {} change their columns all the time",
+                    self.names
+                )));
+            }
             at = end(server)?;
             let before = std::mem::replace(&mut tables, self.tables(server)?);
-            if before == tables {
-                break;
-            }
+            (is_settled, tries) = (before == tables, tries + 1);
         }
         if tables.is_empty() {
             return Err(server.fatal(format!(

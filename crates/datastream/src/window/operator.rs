@@ -179,6 +179,7 @@ where
 }
 
 /// Which of the two operators runs: they give the same results where both can.
+#[expect(clippy::large_enum_variant, reason = "a subtask has one")]
 enum Kind<T, S, A, G, F>
 where
     S: KeySelector<T>,

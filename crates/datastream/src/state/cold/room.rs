@@ -285,7 +285,7 @@ mod tests {
         let memory = Arc::new(StateMemory::new(1_600_000, "/nowhere"));
         let mut room = Room::new(&OperatorContext { memory, ..OperatorContext::detached("op", 0, 1) });
         let mut batch = |keys: usize, used: std::ops::Range<i64>| {
-            assert!(room.is_tight(&Keys(keys), 0, 100));
+            assert_eq!(room.is_tight(&Keys(keys), 0, 100), Ok(true));
             let mut wanted = room.wanted(100);
             used.for_each(|key| wanted.push(hash_i64(key), true));
             room.choose(&Keys(keys), &wanted)
