@@ -54,7 +54,7 @@ class Flink:
         self.process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def wait(self):
-        for _ in range(600):
+        for _ in range(3000):
             try:
                 return self.get(self.url, "/v2/info")
             except urllib.error.URLError:

@@ -14,6 +14,7 @@ import argparse
 import collections
 import contextlib
 import csv
+import glob
 import os
 import random
 import shutil
@@ -241,6 +242,17 @@ def has(tour: Tour, job: Job, name: str, expected: str) -> None:
     tour.checks += 1
 
 
+def checkpointed(job: Job) -> None:
+    """Waits for a checkpoint that has all that was read by now: the one that is under way may have begun before."""
+    def latest() -> int:
+        found = glob.glob(f"{job.checkpoints}/*/chk-*/_metadata")
+        return max((int(os.path.dirname(path).rsplit("-", 1)[1]) for path in found), default=0)
+
+    # A manifest is written before the pointer that makes it count.
+    wanted = latest() + 3
+    until(lambda: latest() >= wanted, "there is no checkpoint", job)
+
+
 def said(job: Job) -> str:
     with open(job.log, encoding="utf-8") as log:
         return log.read()
@@ -252,7 +264,7 @@ def definitions(tour: Tour, _: argparse.Namespace) -> None:
     ask("CREATE TABLE d1 (id int PRIMARY KEY, v varchar(20), w varchar(20)); INSERT INTO d1 VALUES (1, 'a', '-'); CREATE TABLE e1 LIKE d1; INSERT INTO e1 VALUES (9, 'z', '-')")
     with copying(tour, "d", "d[0-9]", {"scan.newly-added-table.enabled": "true"}) as job:
         has(tour, job, "d", "1a")
-        until(job.has_checkpoint, "there is no checkpoint", job)
+        checkpointed(job)
         job.kill()
         ask("""ALTER TABLE d1 CHANGE v w varchar(20), CHANGE w v varchar(20) CHARACTER SET latin1; INSERT INTO d1 (id, v, w) VALUES (2, 'ü', '-');
             ALTER TABLE d1 ADD x json FIRST, DROP w, ADD INDEX (v); INSERT INTO d1 (id, v) VALUES (3, 'c');
@@ -319,7 +331,7 @@ def failover(tour: Tour, _: argparse.Namespace) -> None:
         first.ask("CREATE TABLE f (id int PRIMARY KEY, v varchar(20)); INSERT INTO f VALUES (1, 'a')")
         with copying(tour, "f", "f", {}) as job:
             has(tour, job, "f", "1a")
-            until(job.has_checkpoint, "there is no checkpoint", job)
+            checkpointed(job)
             job.kill()
             first.ask("INSERT INTO f VALUES (2, 'b')")
             until(lambda: second.run("SELECT COUNT(*) FROM f").stdout == "2\n", "the replica does not follow")
