@@ -17,6 +17,9 @@ from pathlib import Path
 
 from engines import NEXMARK, command
 
+# Of queries whose rows are updated: how many of the first columns are the key. Flink does not always print the row before.
+KEYS = {"q4": 1, "q9": 1, "q18": 2}
+
 
 def script(query: str, data: Path, bids: int) -> str:
     """What `streamkeeper bench` runs, with a sink that prints."""
@@ -29,14 +32,17 @@ def script(query: str, data: Path, bids: int) -> str:
     return settings + files + statements[1].replace("'blackhole'", "'print'")
 
 
-def final_rows(arguments: list[str]) -> tuple[Counter[str], str]:
+def final_rows(query: str, arguments: list[str]) -> tuple[Counter[str], str]:
     """What is left of the changes that a run prints, and what else it has said."""
     done = subprocess.run(arguments, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         sys.exit(done.stderr[-3000:])
+    changes = [(line[:2], line[2:]) for line in done.stdout.splitlines() if line[:2] in ("+I", "+U", "-U", "-D")]
+    if query in KEYS:
+        changes = list({tuple(row.split(", ")[: KEYS[query]]): (kind, row) for kind, row in changes}.values())
     rows: Counter[str] = Counter()
-    for line in done.stdout.splitlines():
-        rows[line[2:]] += {"+I": 1, "+U": 1, "-U": -1, "-D": -1}.get(line[:2], 0)
+    for kind, row in changes:
+        rows[row] += 1 if kind[0] == "+" else -1
     return +rows, done.stderr
 
 
@@ -54,8 +60,8 @@ def main() -> None:
         path = Path(directory, "query.sql")
         for query in args.queries.split(","):
             path.write_text(script(query, Path(directory), args.bids))
-            ours, said = final_rows([*command(args.binary, None, path), "--set", f"taskmanager.memory.managed.size={args.memory}"])
-            theirs, _ = final_rows(command(args.binary, flink, path))
+            ours, said = final_rows(query, [*command(args.binary, None, path), "--set", f"taskmanager.memory.managed.size={args.memory}"])
+            theirs, _ = final_rows(query, command(args.binary, flink, path))
             if ours != theirs or not ours:
                 sys.exit(f"{query}: {(theirs - ours).total()} rows are missing, {(ours - theirs).total()} too many: {[*(ours - theirs)][:2]}")
             print(f"{query}: the same {ours.total()} rows, with state {'on disk' if 'state has no room' in said else 'in memory'}", flush=True)
