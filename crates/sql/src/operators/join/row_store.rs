@@ -340,6 +340,11 @@ impl From<RecordBatch> for CapturedChunk {
 }
 
 impl CapturedChunk {
+    /// The same rows with some of their columns.
+    pub(crate) fn project(self, columns: &[usize]) -> OperatorResult<Self> {
+        Ok(Self { batch: self.batch.project(columns)?, ..self })
+    }
+
     /// The rows as one batch, their numbers as its last column if they were asked for.
     pub(crate) fn into_batch(self) -> OperatorResult<RecordBatch> {
         let batch = match self.rows {

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::wide::Room;
 use streamkeeper_dataflow::spill::{RowBytes, Spilled, place};
-use streamkeeper_dataflow::store::{Captured, Spill, captured_spilled};
+use streamkeeper_dataflow::store::{Captured, Parts, Spill, captured_spilled};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::due::Due;
@@ -372,22 +372,27 @@ impl Cold {
         Some(captured_spilled(names, rows, capture))
     }
 
-    /// Gives the rows of all keys that are here, in parts; those of a key are in one part.
-    pub(super) fn read(
-        &self,
-        mut each: impl FnMut(usize, RecordBatch) -> OperatorResult<()>,
-    ) -> OperatorResult<()> {
-        let (mut held, mut last) = (RowBytes::default(), None);
-        self.spilled.snapshot(None).read(|place, row| {
-            if held.len() >= PIECE && last != Some(place) {
-                each(0, self.format.read(0, &held)?)?;
-                held.clear();
-            }
-            last = Some(place);
-            held.push(self.format.parts(row).2);
-            Ok(())
-        })?;
-        if held.is_empty() { Ok(()) } else { each(0, self.format.read(0, &held)?) }
+    /// How many rows are here, and the bytes of their files.
+    pub(super) fn size(&self) -> (u64, u64) {
+        (self.spilled.rows(), self.spilled.disk_bytes())
+    }
+
+    /// The rows that the only state has here now, in parts; those of a key are in one part.
+    pub(super) fn rows(&self) -> Parts<RecordBatch> {
+        let (rows, format) = (self.spilled.snapshot(None), self.format.clone());
+        Box::new(move |each| {
+            let (mut held, mut last) = (RowBytes::default(), None);
+            rows.read(|place, row| {
+                if (held.len() >= PIECE || held.bytes() >= PIECE_BYTES) && last != Some(place) {
+                    each(format.read(0, &held)?)?;
+                    held.clear();
+                }
+                last = Some(place);
+                held.push(format.parts(row).2);
+                Ok(())
+            })?;
+            if held.is_empty() { Ok(()) } else { each(format.read(0, &held)?) }
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use streamkeeper_dataflow::checkpoint::increment::Begun;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::store::{Captured, captured_parts};
+use streamkeeper_dataflow::store::{Captured, Parts, captured_parts};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, Cold};
@@ -73,6 +73,16 @@ impl<S: ByKey> Held<S> {
         self.state.settle()
     }
 
+    /// Has all that is kept of some keys in memory, for somebody who only looks.
+    pub(crate) fn load(&mut self, keys: &[ArrayRef], rows: usize) -> OperatorResult<()> {
+        if self.is_in_memory() {
+            return Ok(());
+        }
+        self.make_room(rows)?;
+        self.fetch(keys, rows)?;
+        self.state.settle()
+    }
+
     /// Adds rows of a state.
     pub(crate) fn add(&mut self, at: usize, rows: RecordBatch) -> OperatorResult<()> {
         if self.cold.is_some() {
@@ -132,7 +142,17 @@ impl<S: ByKey> Held<S> {
         &self,
         mut each: impl FnMut(RecordBatch) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.cold.as_ref().map_or(Ok(()), |cold| cold.read(|_, rows| each(rows)))
+        self.disk_rows().map_or(Ok(()), |rows| rows(&mut each))
+    }
+
+    /// The same as they are now, for later.
+    pub(crate) fn disk_rows(&self) -> Option<Parts<RecordBatch>> {
+        self.cold.as_ref().filter(|cold| !cold.is_empty()).map(Cold::rows)
+    }
+
+    /// How many rows are on disk, and the bytes of their files.
+    pub(crate) fn on_disk(&self) -> (u64, u64) {
+        self.cold.as_ref().map_or((0, 0), Cold::size)
     }
 
     /// Whether all keys are in memory.

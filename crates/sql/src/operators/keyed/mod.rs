@@ -323,8 +323,8 @@ impl<S: ByKey> Keyed<S> {
         state.give(share, out)?;
         state.clear()?;
         if let Some(cold) = cold.take() {
-            cold.read(|at, rows| {
-                state.add(at, rows)?;
+            cold.rows()(&mut |rows| {
+                state.add(0, rows)?;
                 state.give(share, out)?;
                 state.clear()
             })?;
