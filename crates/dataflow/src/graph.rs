@@ -328,6 +328,10 @@ pub struct JobGraph {
     pub descriptions: BTreeMap<String, String>,
     /// The rows of a query, if a client fetches them from one of the sinks.
     pub results: Option<Results>,
+    /// The job does not end with its input: others [read its state](crate::queryable).
+    pub stays: bool,
+    /// Its sources read nothing.
+    pub is_suspended: bool,
 }
 
 impl JobGraph {
@@ -339,6 +343,8 @@ impl JobGraph {
             meanings: BTreeMap::new(),
             descriptions: BTreeMap::new(),
             results: None,
+            stays: false,
+            is_suspended: false,
         }
     }
 
@@ -504,6 +510,9 @@ impl JobGraph {
         for vertex in &self.vertices {
             let inputs: Vec<_> = vertex.inputs.iter().map(|edge| (edge.from, edge.exchange)).collect();
             text.push_str(&format!("\n{:?} {} {inputs:?}", vertex.operators, vertex.parallelism));
+        }
+        if self.is_suspended {
+            text.push_str("\nsuspended");
         }
         xxhash_rust::xxh3::xxh3_64(text.as_bytes())
     }

@@ -8,7 +8,7 @@
 //! - [`graph`]: tasks; [`exchange`]: how rows are dealt out; [`in_flight`]: how many wait for a slow consumer; [`network`]: channels to other processes; [`side_output`]: rows beside an operator's output; [`job`] runs them, [`checkpoint`] keeps their state, [`restart`] says when to try again
 //! - [`notice`]: what a job tells whoever runs it, although it goes on
 //! - [`print`](mod@print): standard output, and a copy of it
-//! - [`results`]: the rows of a query, for a client that fetches them
+//! - [`results`]: the rows of a query, for a client that fetches them; [`queryable`]: state that others read by its name
 //! - [`live_config`]: what may change under a running job, at a barrier
 //! - [`spill`]: state that has no room in memory
 //! - [`store`]: the contract for keyed state; [`state`]: what an operator hands to a checkpoint and gets back from one
@@ -41,6 +41,7 @@ pub mod operator;
 mod output;
 pub mod own_metrics;
 pub mod print;
+pub mod queryable;
 pub mod renumbering;
 pub mod restart;
 pub mod results;

@@ -98,6 +98,9 @@ pub const CHANGE_PAUSE_MS: i64 = 250;
 /// After a checkpoint that failed, a change does not cause another for so long; a periodic one takes it along.
 pub const CHANGE_RETRY_MS: i64 = 1_000;
 
+/// The state of a job that [stays](CheckpointCoordinator::staying) cannot be read before its first checkpoint, which comes no later than this.
+const FIRST_MS: i64 = 1_000;
+
 /// The state machine.
 #[derive(Debug)]
 pub struct CheckpointCoordinator {
@@ -109,6 +112,10 @@ pub struct CheckpointCoordinator {
     suspended: bool,
     all_finished: bool,
     done: bool,
+    /// The job goes on when all tasks have finished.
+    stays: bool,
+    /// They have: this checkpoint and all later ones have the same state, so that none is due behind one of them.
+    rests_from: Option<CheckpointId>,
     failures_in_a_row: u32,
     snapshot: Arc<ConfigSnapshot>,
     /// No completed checkpoint holds `snapshot`.
@@ -138,12 +145,20 @@ impl CheckpointCoordinator {
             suspended: false,
             all_finished: false,
             done: false,
+            stays: false,
+            rests_from: None,
             failures_in_a_row: 0,
             snapshot,
             changed: false,
             change_not_before: now_ms,
             requests: Requests::default(),
         }
+    }
+
+    /// The same for a job that does not end with its input, if it `stays`.
+    #[must_use]
+    pub fn staying(self, stays: bool) -> Self {
+        Self { stays, ..self }
     }
 
     /// When `Tick` is due.
@@ -186,6 +201,9 @@ impl CheckpointCoordinator {
                     self.pause(&flight, now_ms);
                     if !flight.is_savepoint() {
                         self.failures_in_a_row = 0;
+                        if self.rests_from.is_some_and(|first| checkpoint >= first) {
+                            self.next_trigger = None;
+                        }
                         self.done = flight.barrier.kind.ends_job();
                         self.suspended |= flight.barrier.kind == BarrierKind::Rescale;
                         self.change_not_before = self
@@ -204,7 +222,7 @@ impl CheckpointCoordinator {
             }
             Event::Suspended => {
                 self.suspended = true;
-                self.all_finished = false;
+                (self.all_finished, self.rests_from) = (false, None);
                 // What is being written is complete: it becomes the checkpoint to restart from.
                 if let Some(flight) = self.in_flight.take_if(|f| !f.writing) {
                     give_up(&flight, "a task failed", &mut effects);
@@ -212,11 +230,15 @@ impl CheckpointCoordinator {
             }
             Event::Resumed => {
                 self.suspended = false;
-                self.next_trigger = self.config.interval_ms.map(|interval| now_ms + interval);
+                let latest = if self.stays { FIRST_MS } else { i64::MAX };
+                self.next_trigger = self.config.interval_ms.map(|interval| now_ms + interval.min(latest));
             }
             Event::Adopted => {
                 self.suspended = false;
                 self.next_trigger = self.config.interval_ms.map(|_| now_ms);
+            }
+            Event::AllFinished if self.stays => {
+                (self.rests_from, self.next_trigger) = (Some(self.next_id), Some(now_ms))
             }
             Event::AllFinished => self.all_finished = true,
             Event::Reconfigured(newer) => {
@@ -277,7 +299,7 @@ impl CheckpointCoordinator {
         self.change_not_before = now_ms + CHANGE_RETRY_MS;
         if self.failures_in_a_row > self.config.tolerable_failures {
             let failures = std::mem::take(&mut self.failures_in_a_row);
-            (self.suspended, self.all_finished) = (true, false);
+            (self.suspended, self.all_finished, self.rests_from) = (true, false, None);
             effects.push(Effect::TooManyFailed(format!(
                 "checkpoint {} failed: {reason} ({failures} in a row; execution.checkpointing.tolerable-failed-checkpoints is {})",
                 flight.barrier.checkpoint, self.config.tolerable_failures
@@ -317,6 +339,31 @@ mod tests {
 
     fn barrier(checkpoint: CheckpointId, kind: BarrierKind) -> Barrier {
         Barrier { checkpoint, kind, config: Arc::default(), savepoint: None, builds_on: None }
+    }
+
+    #[test]
+    fn a_job_that_stays_takes_one_checkpoint_behind_its_input_and_then_those_that_are_asked_for() {
+        let mut c = coordinator(0).staying(true);
+        let complete = |c: &mut CheckpointCoordinator, checkpoint, now| {
+            c.step(Event::Acknowledged(checkpoint, (0, 0)), now);
+            c.step(Event::Acknowledged(checkpoint, (1, 0)), now);
+            c.step(Event::Written(checkpoint), now);
+        };
+        c.step(Event::Tick, 100);
+        assert_eq!(c.step(Event::AllFinished, 101), []);
+        complete(&mut c, 1, 102);
+        assert_eq!(
+            c.step(Event::Tick, 200),
+            [Effect::Trigger(barrier(2, BarrierKind::Checkpoint))],
+            "1 may lack the end"
+        );
+        complete(&mut c, 2, 201);
+        assert_eq!(c.next_tick(), None);
+        let asked = Request { id: 1, kind: BarrierKind::Rescale, savepoint: None };
+        assert_eq!(c.step(Event::Requested(asked), 900), [Effect::Trigger(barrier(3, BarrierKind::Rescale))]);
+        c.step(Event::Suspended, 901);
+        c.step(Event::Resumed, 902);
+        assert_eq!(c.step(Event::AllFinished, 903), [Effect::Trigger(barrier(4, BarrierKind::Checkpoint))]);
     }
 
     #[test]

@@ -164,7 +164,7 @@ impl Runner {
             };
             let restored = deployment.restore.unwrap_or(0);
             let mut hosted = Hosted::new(id, vertex.operators.clone(), key_groups, mailbox, restored);
-            if self.paused && vertex.is_source() {
+            if (self.paused || graph.is_suspended) && vertex.is_source() {
                 hosted.send(Mail::Pause(true));
             }
             // Readers have all splits that had been begun before they ask for more: their watermark holds for each of them,

@@ -362,7 +362,7 @@ impl Runner {
         self.paused = pause;
         for ((v, _), task) in &self.tasks {
             if self.setup.graph.vertices[*v].is_source() {
-                task.send(Mail::Pause(pause));
+                task.send(Mail::Pause(pause || self.setup.graph.is_suspended));
             }
         }
     }

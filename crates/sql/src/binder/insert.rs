@@ -50,6 +50,17 @@ impl Binder<'_> {
                 span,
             ));
         }
+        if table.is_materialized() {
+            let message =
+                format!("'{}' is a materialized table: its rows are those of its query", table.name());
+            return Err(SqlError::validation(message, span));
+        }
+        self.insert_into(table, insert)
+    }
+
+    /// The same for a table that is known.
+    pub(crate) fn insert_into(&mut self, table: Arc<Table>, insert: &Insert) -> Result<SinkPlan, SqlError> {
+        let span = insert.table.span();
         let plan = self.query(&insert.source)?;
         let fixed = self.partition_values(&table, &insert.partition)?;
         let mut targets = targets(&table, &insert.columns)?;

@@ -158,7 +158,7 @@ fn check_lookup(
             place.0,
         ));
     };
-    if table.stream.is_some() || !is_lookup_source(table.connector()) {
+    if table.stream.is_some() || !(table.is_materialized() || is_lookup_source(table.connector())) {
         let kind = match table.stream {
             Some(_) => "a registered stream".to_owned(),
             None => format!("connector '{}'", table.connector()),

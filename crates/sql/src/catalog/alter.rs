@@ -20,6 +20,7 @@ impl Catalog {
         {
             return Ok(());
         }
+        self.refuse_materialized("ALTER", name)?;
         let is_table = matches!(self.object(&path), Some(CatalogObject::Table(_)));
         if !is_table || self.is_temporary(&path) {
             if if_exists {

@@ -17,8 +17,15 @@ pub struct Definition {
     pub is_view: bool,
     /// The CREATE statement, with the object's full name.
     pub statement: String,
-    /// The database in which the unqualified names of a view are looked up; of a table its own.
+    /// The database in which the unqualified names of its query are looked up; without one, its own.
     pub database: String,
+}
+
+impl Definition {
+    /// Whether it is of a materialized table.
+    pub fn is_materialized(&self) -> bool {
+        self.statement.split_whitespace().nth(1).is_some_and(|word| word.eq_ignore_ascii_case("MATERIALIZED"))
+    }
 }
 
 /// What a definition makes.
@@ -106,6 +113,23 @@ impl Kept {
             (None, Some(Ok(defined))) => matches!(defined.object, CatalogObject::View(_)),
             (None, _) => false,
         }
+    }
+
+    /// Without reading it: a cluster has thousands.
+    pub(super) fn is_materialized(&self) -> bool {
+        match (&self.told, self.defined.get()) {
+            (Some(told), _) => told.definition.is_materialized(),
+            (None, Some(Ok(Defined { object: CatalogObject::Table(table), .. }))) => {
+                table.materialized.is_some()
+            }
+            (None, _) => false,
+        }
+    }
+
+    /// Whether it is a table of a connector that was made here.
+    pub(super) fn is_of_connector(&self, connector: &str) -> bool {
+        let object = self.defined.get().and_then(|defined| Some(&defined.as_ref().ok()?.object));
+        matches!(object, Some(CatalogObject::Table(table)) if table.option("connector") == Some(connector))
     }
 
     /// Whether it is a view that was made here, and needs a catalog of the session.

@@ -3,7 +3,7 @@
 //! - `mod`: names of tables and views, creating and dropping them;
 //! - `catalogs`, `databases`: what they are in; `external`: catalogs that somebody else keeps;
 //! - `table`: a table and what makes it valid;
-//! - `like`: `CREATE TABLE … LIKE`;
+//! - `like`: `CREATE TABLE … LIKE`; `materialized`: tables with the query that fills them;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`;
 //! - `show`: `SHOW CREATE …` and `DESCRIBE`, as Flink prints them;
 //! - `permanent`: what a cluster keeps of `default_catalog`; `kept`: one table or view, which is read when it is needed;
@@ -18,6 +18,7 @@ mod databases;
 mod external;
 mod kept;
 mod like;
+pub(crate) mod materialized;
 mod permanent;
 mod show;
 mod table;
@@ -39,6 +40,7 @@ pub use self::external::ExternalChanges;
 pub use self::kept::Definition;
 use self::kept::Kept;
 pub(crate) use self::kept::{Define, Defined};
+pub use self::materialized::Materialized;
 pub(crate) use self::permanent::permanent_path;
 pub use show::DescribeRow;
 pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};
@@ -122,9 +124,10 @@ pub enum Created {
 }
 
 impl CatalogObject {
-    /// `table` or `view`.
+    /// `table`, `materialized table` or `view`.
     pub fn kind(&self) -> &'static str {
         match self {
+            Self::Table(CatalogTable { materialized: Some(_), .. }) => "materialized table",
             Self::Table(_) => "table",
             Self::View(_) => "view",
         }
@@ -388,6 +391,7 @@ impl Catalog {
         match drop.kind {
             DropKind::Catalog => self.drop_catalog(drop),
             DropKind::Database => self.drop_database(drop),
+            DropKind::MaterializedTable => self.drop_materialized(drop),
             DropKind::Table | DropKind::View => self.drop_object(drop),
             kind => Err(SqlError::unsupported(format!("DROP {kind:?}").to_uppercase(), drop.name.span())),
         }
@@ -412,6 +416,7 @@ impl Catalog {
                 return Ok(());
             }
         } else if self.kept(&path).is_some_and(|kept| kept.is_view() == (drop.kind == DropKind::View)) {
+            self.refuse_materialized("DROP", &drop.name)?;
             self.forget_object(&path);
             return Ok(());
         }

@@ -88,7 +88,10 @@ impl Catalog {
             }
             let object = &kept.read(self, &path)?.as_ref().ok()?.object;
             let (is_view, database) = match object {
-                CatalogObject::Table(_) => (false, path.database.clone()),
+                CatalogObject::Table(table) => (
+                    false,
+                    table.materialized.as_ref().map_or(&path.database, |how| &how.database.database).clone(),
+                ),
                 CatalogObject::View(view) => (true, view.database.database.clone()),
             };
             let statement = object.show_create(&path, false);

@@ -122,6 +122,10 @@ fn element(column: &Column, form: Form) -> String {
 impl CatalogTable {
     /// The text of `SHOW CREATE TABLE`.
     pub fn show_create(&self, path: &ObjectPath, temporary: bool) -> String {
+        if let Some(how) = &self.materialized {
+            return self.create(&format!("CREATE MATERIALIZED TABLE {}", path.quoted()), Form::Long)
+                + &how.clauses();
+        }
         let temporary = if temporary { "TEMPORARY " } else { "" };
         self.create(&format!("CREATE {temporary}TABLE {}", path.quoted()), Form::Long)
     }

@@ -69,6 +69,8 @@ pub struct CatalogTable {
     pub comment: Option<String>,
     /// The number of the session's stream that it is, instead of a connector's table.
     pub stream: Option<usize>,
+    /// The query whose rows it has, instead of a connector's.
+    pub materialized: Option<super::Materialized>,
 }
 
 impl Column {

@@ -17,6 +17,7 @@ use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::schema::TypeKind;
 
 use super::functions::lookup;
+use super::parameter::Parameters;
 use super::types::is_string;
 use super::{EvalContext, FunctionError, ScalarExpr, call, cast, literal_null, literal_string};
 use crate::error::SqlError;
@@ -54,6 +55,9 @@ struct Binder<'a> {
 impl Binder<'_> {
     fn bind(&self, expr: &Ast) -> Result<ScalarExpr, SqlError> {
         spend(1);
+        if let Some((parameters, number)) = self.parameter(expr) {
+            return Ok(parameters.bind(number, "", None));
+        }
         if let Some(meaning) = self.scope.intercept(expr) {
             return meaning;
         }
@@ -177,8 +181,26 @@ impl Binder<'_> {
         args: impl IntoIterator<Item = &'a Ast>,
         span: Span,
     ) -> Result<ScalarExpr, SqlError> {
-        let args = args.into_iter().map(|arg| self.bind(arg)).collect::<Result<_, _>>()?;
-        build(name, args, span)
+        build(name, self.arguments(name, args.into_iter().collect())?, span)
+    }
+
+    fn parameter(&self, expr: &Ast) -> Option<(&Parameters, usize)> {
+        Some((self.ctx.parameters.as_ref()?, Parameters::number(expr)?))
+    }
+
+    /// Parameters among them have the type of the first that is none.
+    fn arguments(&self, function: &str, args: Vec<&Ast>) -> Result<Vec<ScalarExpr>, SqlError> {
+        let known = args.iter().filter(|arg| self.parameter(arg).is_none()).map(|arg| self.bind(arg));
+        let known = known.collect::<Result<Vec<_>, _>>()?;
+        if known.len() == args.len() {
+            return Ok(known);
+        }
+        let (beside, mut known) = (known.first().map(|arg| arg.data_type().clone()), known.into_iter());
+        let bound = |arg: &&Ast| match self.parameter(arg) {
+            Some((parameters, number)) => Some(parameters.bind(number, function, beside.as_ref())),
+            None => known.next(),
+        };
+        Ok(args.iter().filter_map(bound).collect())
     }
 
     fn name(&self, parts: &[Ident], span: Span) -> Result<ScalarExpr, SqlError> {
@@ -379,7 +401,20 @@ impl Binder<'_> {
                 {
                     literal_string(&unit.value.to_uppercase())
                 }
-                arg => self.bind(arg)?,
+                arg => match self.parameter(arg) {
+                    Some((parameters, number)) => {
+                        let is_alike = matches!(
+                            name.as_str(),
+                            "COALESCE" | "NULLIF" | "GREATEST" | "LEAST" | "MOD" | "POWER"
+                        );
+                        parameters.bind(
+                            number,
+                            &name,
+                            args.first().filter(|_| is_alike).map(ScalarExpr::data_type),
+                        )
+                    }
+                    None => self.bind(arg)?,
+                },
             });
         }
         if let Some(function) = of_user {

@@ -39,6 +39,8 @@ pub struct EvalContext {
     pub functions: UserFunctions,
     /// What ML_PREDICT can ask.
     pub models: Models,
+    /// Takes the types of parameters; `None`: there are none.
+    pub parameters: Option<super::parameter::Parameters>,
 }
 
 impl EvalContext {
@@ -47,7 +49,15 @@ impl EvalContext {
         let time_zone = time_zone.into();
         let query_start_ms = chrono::Utc::now().timestamp_millis();
         let (functions, models) = Default::default();
-        Self { time_zone, query_start_ms, streaming: true, database: String::new(), functions, models }
+        Self {
+            time_zone,
+            query_start_ms,
+            streaming: true,
+            database: String::new(),
+            functions,
+            models,
+            parameters: None,
+        }
     }
 
     pub(crate) fn now_ms(&self) -> i64 {

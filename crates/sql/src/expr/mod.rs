@@ -16,6 +16,7 @@ mod literal;
 pub(crate) mod live;
 mod membership;
 mod operators;
+pub mod parameter;
 pub(crate) mod temporal;
 mod tree;
 pub mod types;

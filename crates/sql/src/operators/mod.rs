@@ -23,6 +23,7 @@ pub mod keyed;
 pub mod keys;
 pub mod match_recognize;
 pub mod materialized;
+pub mod materialized_table;
 pub mod normalize;
 mod open_windows;
 pub mod over;

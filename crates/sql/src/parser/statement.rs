@@ -1,5 +1,8 @@
 //! The statement at the cursor, by its first words.
 
+use std::ops::ControlFlow;
+
+use sqlparser::ast::visit_relations_mut;
 use sqlparser::tokenizer::Token;
 
 use super::ast::*;
@@ -15,6 +18,9 @@ pub(crate) fn parse(c: &mut Cursor) -> Result<Statement> {
 fn statement(c: &mut Cursor) -> Result<Statement> {
     if is_query(c) {
         return Ok(Statement::Query(c.query()?));
+    }
+    if c.take(&["SUBSCRIBE"]) {
+        return subscribe(c);
     }
     if c.peek(&["INSERT"]) {
         return Ok(Statement::Insert(Box::new(insert(c)?)));
@@ -59,6 +65,18 @@ fn statement(c: &mut Cursor) -> Result<Statement> {
         return use_statement(c);
     }
     other(c)
+}
+
+/// `SUBSCRIBE [TO] table` is short for a query.
+fn subscribe(c: &mut Cursor) -> Result<Statement> {
+    c.take(&["TO"]);
+    let table = c.name()?;
+    let mut query = super::parse_query("SELECT * FROM t /*+ OPTIONS('scan.mode' = 'changes') */")?;
+    let _ = visit_relations_mut(&mut query, |name| {
+        name.clone_from(&table);
+        ControlFlow::<()>::Continue(())
+    });
+    Ok(Statement::Query(query))
 }
 
 fn is_query(c: &Cursor) -> bool {

@@ -9,6 +9,7 @@ mod event_time;
 mod in_order;
 pub(crate) mod join;
 mod match_recognize;
+mod materialized;
 mod meaning;
 mod named_keys;
 mod operators;
@@ -16,6 +17,7 @@ mod over;
 mod predict;
 mod pushed;
 mod share;
+mod sink;
 mod sort;
 mod stream;
 mod temporal;
@@ -36,34 +38,31 @@ use streamkeeper_connectors::collect::CollectSink;
 use streamkeeper_connectors::filter::Filter;
 use streamkeeper_connectors::schema::Field;
 use streamkeeper_connectors::table::{
-    ChangelogSupport, MetadataColumn, ScanRequest, SinkRequest, TableDescriptor, create_sink, create_source,
-    gives_upserts, needs_update_before, sink_accepts, sink_keys,
+    ChangelogSupport, MetadataColumn, ScanRequest, TableDescriptor, create_source, gives_upserts,
+    sink_accepts,
 };
 use streamkeeper_connectors::warnings::Warnings;
 use streamkeeper_dataflow::graph::{JobGraph, OperatorNode, Port, Vertex};
 use streamkeeper_dataflow::operator::Operator;
 use streamkeeper_dataflow::results::Results;
-use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_dataflow::source::WatermarkStrategy;
 
-use self::digest::{digest, fields_text, table_text};
+use self::digest::{digest, table_text};
 use self::event_time::EventTimeUse;
 use self::in_order::Merging;
-pub(crate) use self::sort::{keep_first_rows, reads_only_files};
+pub(crate) use self::sort::{keep_first_rows, reads_only_files, reads_only_moments};
 use self::stream::{Hash, Head, Stream};
+pub(crate) use self::values::one_split;
 use crate::error::{ErrorKind, SqlError};
 use crate::explain;
 use crate::expr::live::documents;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
-use crate::operators::conflict::Conflicts;
 use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
-use crate::operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use crate::parser::OnConflict;
 use crate::plan::batch::final_rows;
 use crate::plan::table::{Metadata, StreamInput};
-use crate::plan::versions::upsert_key;
 use crate::plan::{Plan, Table, changelog};
 
 /// One INSERT: rows of `plan` into `table`. The plan's columns are the table's physical columns.
@@ -303,6 +302,8 @@ pub(crate) struct Builder<'a> {
     merging: Merging,
     /// What the rows have to fulfil that are wanted of the table that is planned next.
     wanted: Vec<Filter>,
+    /// Which values some of their columns may have.
+    listed: Vec<pushed::Listed>,
     /// How many of its rows are needed at most.
     limit: Option<u64>,
 }
@@ -331,6 +332,7 @@ impl<'a> Builder<'a> {
             inserts_into: String::new(),
             merging: Merging { idles: config.idle_timeout.is_some(), ..Merging::default() },
             wanted: Vec::new(),
+            listed: Vec::new(),
             limit: None,
         }
     }
@@ -345,120 +347,6 @@ impl Builder<'_> {
             time_zone: self.ctx.time_zone,
             ..descriptor(table, &self.config.base_dir)
         }
-    }
-
-    fn sink(&mut self, sink: &SinkPlan) -> Result<(), SqlError> {
-        let descriptor = self.descriptor(&sink.table);
-        let wrong =
-            |e: &dyn std::fmt::Display| SqlError::new(ErrorKind::Configuration, e.to_string()).at(sink.span);
-        let accepts = match &sink.collect {
-            Some(_) => ChangelogSupport::All,
-            None => sink_accepts(&descriptor).map_err(|e| wrong(&e))?,
-        };
-        if sink.overwrites && !self.config.batch {
-            return Err(SqlError::validation(
-                "Streaming mode not support overwrite: SET 'execution.runtime-mode' = 'batch' first",
-                sink.span,
-            ));
-        }
-        let changes = changelog::is_changelog(&sink.plan) || sink.on_conflict.is_some();
-        if changes && accepts == ChangelogSupport::InsertOnly {
-            return Err(refuse_updates(
-                &format!("Table sink '{}'", sink.table.name()),
-                &sink.plan,
-                sink.span,
-            ));
-        }
-        let need_before = sink.on_conflict.is_some()
-            || match accepts {
-                ChangelogSupport::All => needs_update_before(sink.table.connector()),
-                ChangelogSupport::InsertOnly => false,
-                // An old row with another key than the new one is not replaced by it.
-                ChangelogSupport::Upsert => {
-                    let by_key = |key: Vec<usize>| key.iter().all(|at| descriptor.primary_key.contains(at));
-                    !upsert_key(&sink.plan).is_some_and(by_key)
-                }
-            };
-        self.inserts_into = sink.table.name();
-        let stream = self.build(&sink.plan, need_before).map_err(|e| e.at(sink.span))?;
-        let columns = &sink.table.physical;
-        let query_uid = stream.uid.clone();
-        // A source's NOT NULL is a promise that its data can break, so the query's types are not asked.
-        let mut stream = if ConstraintEnforcer::is_needed(columns, TypeLengthEnforcer::Ignore) {
-            let columns = columns.clone();
-            let not_null =
-                if self.config.drop_nulls { NotNullEnforcer::Drop } else { NotNullEnforcer::Error };
-            let uid = self.uid("ConstraintEnforcer", &fields_text(&columns), &[&stream.uid]);
-            let make = move || -> Box<dyn Operator<RecordBatch, RecordBatch>> {
-                Box::new(ConstraintEnforcer::new(columns.clone(), not_null, TypeLengthEnforcer::Ignore))
-            };
-            self.chain(stream, OperatorNode::new(uid, "ConstraintEnforcer", Arc::new(make)))
-        } else {
-            stream
-        };
-        if !sink.may_be_null {
-            // The sink's state is known by the query where its types promise that no NULL comes.
-            stream.uid = query_uid;
-        }
-        if let Some(does) = sink.on_conflict {
-            let uid = self.uid("OnConflict", &format!("{does:?}"), &[&stream.uid]);
-            let (columns, keys) = (columns.clone(), descriptor.primary_key.clone());
-            let make = {
-                let keys = keys.clone();
-                move || -> Box<dyn Operator<RecordBatch, RecordBatch>> {
-                    Box::new(Conflicts::new(&columns, &keys, does))
-                }
-            };
-            let node = OperatorNode::new(uid, "SinkMaterializer", Arc::new(make));
-            stream = self.connect(vec![(stream, Hash(keys))], node);
-        }
-        let uid = self.uid("Sink", &table_text(&sink.table), &[&stream.uid]);
-        let mut writers = None;
-        let connector: Arc<dyn Sink<RecordBatch>> = match &sink.collect {
-            Some(Collect::Consumer(sink) | Collect::Reader(sink)) => Arc::new(sink.clone()),
-            Some(Collect::Client(results)) => Arc::new(results.clone()),
-            None => {
-                let request = SinkRequest {
-                    metadata: sink.table.written_metadata().map(metadata_column).collect(),
-                    changelog: changes,
-                    uid: uid.clone(),
-                    overwrites: sink.overwrites,
-                    unnamed: sink.unnamed.clone(),
-                };
-                let made = create_sink(&descriptor, &request).map_err(|e| wrong(&e))?;
-                writers = made.writers;
-                made.sink
-            }
-        };
-        let name = format!("{}[{}]", sink.table.path[2], "Sink");
-        self.graph.descriptions.insert(uid.clone(), format!("Sink(table=[{}])", sink.table.name()));
-        let node = streamkeeper_dataflow::sink::node(uid, name, connector);
-        if node.committer.is_some() {
-            self.graph.meanings.insert(node.uid.clone(), meaning::of_sink(&sink.table, &sink.plan));
-        }
-        if let Some(Collect::Client(results)) = &sink.collect {
-            self.graph.results = Some(results.clone());
-            let stream = self.gather(stream, node);
-            self.close(stream);
-            return Ok(());
-        }
-        let (first, committer) = match writers {
-            Some(writers) => {
-                let uid = self.uid("Writer", &table_text(&sink.table), &[&stream.uid]);
-                self.graph.descriptions.insert(uid.clone(), format!("Writer(table=[{}])", sink.table.name()));
-                (OperatorNode::new(uid, format!("{}[Writer]", sink.table.path[2]), writers), Some(node))
-            }
-            None => (node, None),
-        };
-        let mut stream = match sink_keys(&descriptor) {
-            Some(keys) => self.connect(vec![(stream, Hash(keys))], first),
-            None => self.chain(stream, first),
-        };
-        if let Some(committer) = committer {
-            stream = self.gather(stream, committer);
-        }
-        self.close(stream);
-        Ok(())
     }
 
     /// The stream of `plan`; `need_before`: its consumer needs the old rows of updates.
@@ -491,6 +379,9 @@ impl Builder<'_> {
         if let Some(stream) = table.stream {
             self.merging.endless = true;
             return self.stream(plan, table, columns, stream);
+        }
+        if table.is_materialized() {
+            return Ok(self.read_rows(plan, table, columns));
         }
         let used_for = self.event_time.get(&table_text(table)).copied().unwrap_or(EventTimeUse::ANY);
         let descriptor = TableDescriptor {

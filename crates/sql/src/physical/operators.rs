@@ -47,15 +47,15 @@ impl Builder<'_> {
             Node::Calc { input, filter, projection } => {
                 // A filter may hide one half of an update: then the other half must come as a row of its own.
                 let need_before = need_before || (filter.is_some() && changes);
-                self.wanted = match (&input.node, filter) {
+                (self.wanted, self.listed) = match (&input.node, filter) {
                     // A part that others use as well is read whole.
                     (Node::Scan { columns, .. }, Some(filter)) if self.is_used_once(&digest(input)) => {
-                        pushed::filters(filter, columns)
+                        (pushed::filters(filter, columns), pushed::listed(filter, columns))
                     }
-                    _ => Vec::new(),
+                    _ => Default::default(),
                 };
                 let stream = self.build(input, need_before)?;
-                self.wanted.clear();
+                (self.wanted, self.listed) = Default::default();
                 let as_is = *projection == all_columns(&input.schema);
                 let projection = (!as_is).then_some(projection);
                 let mut spec = CalcSpec {

@@ -12,6 +12,47 @@ pub(super) fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> 
     conjuncts(condition).iter().filter_map(|condition| comparison(condition, columns)).collect()
 }
 
+/// A column that has one of some values.
+pub(super) struct Listed {
+    pub(super) column: usize,
+    /// Each an array of one.
+    pub(super) values: Vec<ArrayRef>,
+}
+
+/// What `=` and `IN` say of all rows that `condition` lets pass.
+pub(super) fn listed(condition: &ScalarExpr, columns: &[usize]) -> Vec<Listed> {
+    conjuncts(condition).iter().filter_map(|condition| one_of(condition, columns)).collect()
+}
+
+fn one_of(condition: &ScalarExpr, columns: &[usize]) -> Option<Listed> {
+    match condition {
+        ScalarExpr::Call { function: "OR", args, .. } => {
+            let mut each = args.iter().map(|arg| one_of(arg, columns));
+            let first = each.next()??;
+            each.try_fold(first, |mut all, next| {
+                all.values.extend(next.filter(|next| next.column == all.column)?.values);
+                Some(all)
+            })
+        }
+        ScalarExpr::Call { function: "IN", args, .. } if args.len() > 1 => {
+            let (index, data_type) = column_of(&args[0])?;
+            let value = |arg: &ScalarExpr| match arg {
+                ScalarExpr::Literal { value, .. } => exactly(value, data_type),
+                _ => None,
+            };
+            Some(Listed {
+                column: *columns.get(index)?,
+                values: args[1..].iter().map(value).collect::<Option<_>>()?,
+            })
+        }
+        _ => {
+            let Filter { column, value, .. } =
+                comparison(condition, columns).filter(|filter| filter.comparison == Comparison::Equal)?;
+            Some(Listed { column, values: vec![value] })
+        }
+    }
+}
+
 fn comparison(condition: &ScalarExpr, columns: &[usize]) -> Option<Filter> {
     let ScalarExpr::Call { function, args, .. } = condition else { return None };
     let [left, right] = args.as_slice() else { return None };

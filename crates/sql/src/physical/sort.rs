@@ -33,6 +33,12 @@ pub(crate) fn reads_only_files(plan: &Plan) -> bool {
     !tables.is_empty() && tables.iter().all(|table| table.inferred)
 }
 
+/// Whether all tables of the plan are materialized ones that are read as they are at one moment, and there are some.
+pub(crate) fn reads_only_moments(plan: &Plan) -> bool {
+    let tables = tables(plan);
+    !tables.is_empty() && tables.iter().all(|table| table.is_materialized() && !table.is_changelog())
+}
+
 /// Keeps the first rows up to date where rows do not end, and later ones may come before them.
 pub(crate) fn keep_first_rows(plan: Plan, base_dir: &std::path::Path) -> Plan {
     let Plan { node, schema } = plan.map_inputs(&mut |input| keep_first_rows(input, base_dir));
@@ -79,6 +85,9 @@ pub(super) fn refuse_in_batch(plan: &Plan, base_dir: &std::path::Path) -> Result
 }
 
 fn is_bounded(table: &Table, base_dir: &std::path::Path) -> Result<bool, SqlError> {
+    if table.is_materialized() {
+        return Ok(!table.is_changelog());
+    }
     let scan = || create_source(&descriptor(table, base_dir), &ScanRequest::default());
     let wrong = |e: ConnectorError| SqlError::new(ErrorKind::Configuration, e.to_string());
     Ok(table.stream.is_none() && scan().map_err(wrong)?.source.is_bounded())

@@ -67,8 +67,9 @@ impl Builder<'_> {
         let (equal, residual) = equalities(condition, input.schema.len());
         let join = self.join_spec(plan, (input, table), *kind, equal.into_iter().unzip(), residual)?;
         let mut calcs = Vec::new();
-        let source = self.looked_up(table, &mut calcs)?;
-        let asks_by = join.right_keys.iter().map(|key| read_column(table, *key)).collect();
+        let asks_by: Option<Vec<usize>> =
+            join.right_keys.iter().map(|key| read_column(table, *key)).collect();
+        let source = self.looked_up(table, asks_by.as_deref(), &mut calcs)?;
         let spec = LookupJoinSpec { join, table: source, calcs, asks_by };
         let stream = self.build(input, false)?;
         let node = self.node(plan, "LookupJoin", move || Box::new(LookupJoin::new(spec.clone())));
@@ -82,11 +83,12 @@ impl Builder<'_> {
     fn looked_up(
         &mut self,
         plan: &Plan,
+        asks_by: Option<&[usize]>,
         calcs: &mut Vec<CalcSpec>,
     ) -> Result<std::sync::Arc<dyn streamkeeper_connectors::lookup::LookupSource>, SqlError> {
         match &plan.node {
             Node::Calc { input, filter, projection } => {
-                let source = self.looked_up(input, calcs)?;
+                let source = self.looked_up(input, asks_by, calcs)?;
                 calcs.push(CalcSpec {
                     live: None,
                     filter: filter.as_ref().map(|f| self.compile(f)).transpose()?,
@@ -95,6 +97,9 @@ impl Builder<'_> {
                     changelog: true,
                 });
                 Ok(source)
+            }
+            Node::Scan { table, columns } if table.is_materialized() => {
+                Ok(std::sync::Arc::new(super::materialized::looked_up(table, columns, asks_by)?))
             }
             Node::Scan { table, columns } => {
                 let request = ScanRequest { projection: columns.clone(), ..ScanRequest::default() };

@@ -20,9 +20,7 @@ impl Source<RecordBatch> for ValuesSource {
         _parallelism: usize,
         restored: Option<&[u8]>,
     ) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        let split = Split { id: SPLIT.to_owned(), payload: Vec::new(), watermark: MIN_WATERMARK };
-        let splits = if restored.is_some_and(|bytes| bytes == [0]) { vec![] } else { vec![split] };
-        Ok(Box::new(Enumerator { splits }))
+        Ok(one_split(SPLIT, restored))
     }
 
     fn reader(&self, _context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
@@ -32,6 +30,13 @@ impl Source<RecordBatch> for ValuesSource {
     fn is_bounded(&self) -> bool {
         true
     }
+}
+
+/// Hands out one split, unless it had done so by the checkpoint that is `restored`.
+pub(crate) fn one_split(id: &str, restored: Option<&[u8]>) -> Box<dyn SplitEnumerator> {
+    let split = Split { id: id.to_owned(), payload: Vec::new(), watermark: MIN_WATERMARK };
+    let splits = if restored.is_some_and(|bytes| bytes == [0]) { vec![] } else { vec![split] };
+    Box::new(Enumerator { splits })
 }
 
 struct Enumerator {

@@ -7,7 +7,13 @@ use streamkeeper_connectors::schema::Field;
 use streamkeeper_connectors::table::gives_changes;
 use streamkeeper_dataflow::graph::Port;
 
+use crate::catalog::materialized;
 use crate::expr::ScalarExpr;
+
+/// The option that says how a materialized table is read: as it is at one moment, or as its rows and what becomes of them.
+pub(crate) const SCAN_MODE: &str = "scan.mode";
+pub(crate) const SNAPSHOT: &str = "snapshot";
+pub(crate) const CHANGES: &str = "changes";
 
 /// A resolved table.
 #[derive(Debug, Clone)]
@@ -111,8 +117,14 @@ impl Table {
     pub(crate) fn is_changelog(&self) -> bool {
         match self.stream {
             Some(stream) => stream.changelog,
+            None if self.is_materialized() => self.options.get(SCAN_MODE).is_some_and(|mode| mode == CHANGES),
             None => gives_changes(&self.options),
         }
+    }
+
+    /// Whether its rows are the state of a job.
+    pub(crate) fn is_materialized(&self) -> bool {
+        self.connector() == materialized::CONNECTOR
     }
 
     /// The value of the `connector` option.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Node, Plan, Table, changelog};
 use crate::expr::ScalarExpr;
+use crate::operators::spec::{WindowKind, WindowProperty};
 
 /// The columns by which a row replaces an earlier one: a primary key, or what is deduplicated or grouped by.
 pub(crate) fn unique_key(plan: &Plan) -> Option<Vec<usize>> {
@@ -39,6 +40,31 @@ pub(crate) fn upsert_key(plan: &Plan) -> Option<Vec<usize>> {
         }
         Node::TemporalJoin { left, .. } => upsert_key(left),
         _ => unique_key(plan),
+    }
+}
+
+/// The columns in which no two rows of a relation are equal at any time. Unlike an [`upsert_key`] it relies on no cast that may lose something, and on no
+/// promise of a table that only grows.
+pub(crate) fn row_key(plan: &Plan) -> Option<Vec<usize>> {
+    match &plan.node {
+        Node::Calc { input, projection, .. } => {
+            let copy = |key: usize| projection.iter().position(|p| is_column(p, key));
+            row_key(input)?.into_iter().map(copy).collect()
+        }
+        Node::WindowAggregate { keys, calls, properties, window, .. } if !window.ltz => {
+            let bound =
+                |bound| Some(keys.len() + calls.len() + properties.iter().position(|of| *of == bound)?);
+            let bounds = match window.kind {
+                WindowKind::Tumble { .. } => {
+                    vec![bound(WindowProperty::Start).or(bound(WindowProperty::End))?]
+                }
+                _ => vec![bound(WindowProperty::Start)?, bound(WindowProperty::End)?],
+            };
+            Some((0..keys.len()).chain(bounds).collect())
+        }
+        Node::Aggregate { .. } | Node::Rank { .. } | Node::Deduplicate { .. } => upsert_key(plan),
+        Node::Scan { table, .. } if table.is_changelog() => unique_key(plan),
+        _ => None,
     }
 }
 

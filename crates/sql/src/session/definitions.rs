@@ -11,7 +11,7 @@ use sqlparser::ast::Spanned;
 use sqlparser::tokenizer::Span;
 
 use super::tables::CatalogNames;
-use super::{Result, Session, tables};
+use super::{Result, Session, materialized, tables};
 use crate::catalog::{
     Catalog, CatalogObject, CatalogView, DEFAULT_CATALOG, DEFAULT_DATABASE, Database, DatabasePath, Define,
     Defined, Definition, ObjectPath, permanent_path, stand_in,
@@ -38,6 +38,7 @@ impl Session {
     /// Forgets the databases, and the permanent tables and views: others are defined in their place.
     pub fn forget_definitions(&mut self) {
         self.catalog.forget();
+        self.table_jobs.clear();
     }
 
     /// Makes a database, or gives it another comment and options.
@@ -117,7 +118,10 @@ impl Session {
                 enter(&mut current, &view.database, &mut body);
             }
             let temporary = files.contains_key(path) || self.catalog.is_temporary(path);
-            body.push(object.show_create(path, temporary));
+            body.push(match &*object {
+                CatalogObject::Table(table) => table.for_readers().show_create(path, temporary),
+                CatalogObject::View(view) => view.show_create(path, temporary),
+            });
         }
         enter(&mut current, here, &mut body);
         let functions = self.context().functions;
@@ -163,6 +167,7 @@ impl Reader {
                 return Err(SqlError::catalog("a table is kept with all of its columns, without LIKE"));
             }
             Statement::CreateTable(create) => (false, &create.name.0, create.temporary),
+            Statement::CreateMaterializedTable(create) => (false, &create.table.name.0, false),
             Statement::CreateView(create) => (true, &create.name, create.temporary),
             _ => return Err(SqlError::catalog("the statement is no CREATE TABLE or CREATE VIEW")),
         };
@@ -181,6 +186,11 @@ impl Reader {
                 let table = tables::table_of(catalog, create, &ctx)?;
                 Ok(Defined { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
             }
+            Statement::CreateMaterializedTable(create) => {
+                let table =
+                    materialized::table_of(catalog, create, DatabasePath::of_default(&ctx.database), &ctx)?;
+                Ok(Defined { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
+            }
             Statement::CreateView(create) => Ok(self.view(catalog, create, &ctx)),
             _ => Err(SqlError::catalog("the statement is no CREATE TABLE or CREATE VIEW")),
         }
@@ -195,6 +205,8 @@ impl Reader {
             found: &found,
             base_dir: &self.base_dir,
             here: Some(&here),
+            follows: false,
+            is_confined: false,
         };
         let (schema, unbound) = match super::create::view_fields(create, &names, ctx) {
             Ok(fields) => (Some(fields), None),

@@ -5,7 +5,8 @@
 //! - `compiled`: a job as a file
 //! - `explain`: EXPLAIN
 //! - `files`: files as tables, by their names
-//! - `table_as`: CREATE TABLE … AS
+//! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables
+//! - `queries`: SELECT and EXPLAIN ANALYZE
 //! - `streams`: streams as tables, and queries as streams, in a graph that others build as well
 
 mod compiled;
@@ -14,6 +15,8 @@ mod definitions;
 mod explain;
 mod files;
 mod functions;
+mod materialized;
+mod queries;
 mod show;
 mod streams;
 mod table_as;
@@ -34,26 +37,26 @@ use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::{configure, is_setting};
 
 pub use self::functions::function_names;
+pub use self::materialized::{Materializing, TableJob, Wish};
 use self::streams::RegisteredStream;
 pub use self::streams::{BoundQuery, QueryStream, StreamTable};
 use self::tables::CatalogNames;
+pub use self::tables::DENIED;
 use crate::binder::Binder;
 pub use crate::binder::file_stem;
 use crate::catalog::{Catalog, CatalogTable, ObjectPath};
 pub use crate::catalog::{Definition, ExternalChanges};
-use crate::config::{self, Config, RUNTIME_MODE, ZOOKEEPER_QUORUM};
+use crate::config::{self, Config, ZOOKEEPER_QUORUM};
 use crate::error::{ErrorKind, SqlError};
-use crate::expr::{EvalContext, ScalarExpr};
+use crate::expr::EvalContext;
 use crate::models::Models;
 use crate::optimizer::optimize;
 use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
 use crate::physical::{
     Collect, PhysicalConfig, PlannedSinks, SinkPlan, descriptor, keep_first_rows, plan_sinks,
-    reads_only_files,
 };
+use crate::plan::Plan;
 use crate::plan::batch::finalize;
-use crate::plan::table::{Table, TableColumn};
-use crate::plan::{Plan, fields};
 use crate::planning::bounded;
 use crate::udf::closure::ScalarFunction;
 use crate::udf::java::Java;
@@ -150,6 +153,10 @@ pub struct Session {
     script_dir: Option<PathBuf>,
     /// Takes the rows of SELECTs; `None`: they are printed.
     collect: Option<Collect>,
+    materializing: Materializing,
+    table_jobs: BTreeMap<(String, String), TableJob>,
+    /// Queries read materialized tables only.
+    is_confined: bool,
 }
 
 /// What the binder has asked for in the statement that is executed.
@@ -185,6 +192,9 @@ impl Session {
             base_dir: PathBuf::new(),
             script_dir: None,
             collect: None,
+            materializing: Materializing::default(),
+            table_jobs: BTreeMap::new(),
+            is_confined: false,
         }
     }
 
@@ -266,10 +276,7 @@ impl Session {
         self.forget_found();
         let done = || Ok(StatementResult::Ok("OK".to_owned()));
         match statement {
-            Statement::Query(query) => {
-                let job = self.select(query).or_else(|error| self.select_from_files(query).ok_or(error))?;
-                Ok(StatementResult::Job(Box::new(job)))
-            }
+            Statement::Query(query) => Ok(StatementResult::Job(Box::new(self.query_job(query)?))),
             Statement::Insert(insert) => {
                 if let Some(set) = &mut self.open_set {
                     set.push((**insert).clone());
@@ -298,7 +305,12 @@ impl Session {
             Statement::Explain { details, statement } if details.contains(&ExplainDetail::Analyze) => {
                 self.analyze(statement)
             }
-            Statement::Explain { details, statement } => self.explain(details, statement),
+            Statement::Explain { details, statement } => match &**statement {
+                Statement::Query(query) => {
+                    self.in_mode_of(query, |session| session.explain(details, statement))
+                }
+                _ => self.explain(details, statement),
+            },
             Statement::CompilePlan { execute, path, if_not_exists, statement } => {
                 self.compile_plan(path, *if_not_exists, statement)?;
                 if *execute { self.execute_plan(path) } else { done() }
@@ -308,6 +320,8 @@ impl Session {
                 Some(query) => self.create_table_as(create, query),
                 None => self.create_table(create).and_then(|_| done()),
             },
+            Statement::CreateMaterializedTable(create) => self.create_materialized(create),
+            Statement::AlterMaterializedTable { name, operation } => self.alter_materialized(name, operation),
             Statement::CreateView(create) => self.create_view(create).and_then(|()| done()),
             Statement::CreateDatabase { if_not_exists, name, comment, options } => {
                 let mut database = crate::catalog::Database::default();
@@ -397,28 +411,6 @@ impl Session {
         }
     }
 
-    fn select(&mut self, query: &Query) -> Result<PlannedJob> {
-        let sink = self.collect(query)?;
-        let columns = sink.table.physical.clone();
-        let limit = sink.plan.ends_after();
-        let (mut job, PlannedSinks { bounded, changelog, .. }) = self.job(vec![sink], "collect")?;
-        job.query = Some(QueryRows { columns, changelog, bounded: bounded || limit.is_some(), limit });
-        Ok(job)
-    }
-
-    /// The same in batch mode, which knows more, such as a rank among all rows: for who reads nothing but files that nobody has declared.
-    fn select_from_files(&mut self, query: &Query) -> Option<PlannedJob> {
-        if !matches!(self.collect, Some(Collect::Reader(_))) || config::is_batch(&self.config) {
-            return None;
-        }
-        let streaming = self.config.clone();
-        self.config.set(RUNTIME_MODE, "batch").ok()?;
-        let is_of_files = self.bind_query(query).is_ok_and(|plan| reads_only_files(&plan));
-        let job = if is_of_files { self.select(query).ok() } else { None };
-        self.config = streaming;
-        job
-    }
-
     /// Each statement sees files, and the tables that others keep, as they are.
     fn forget_found(&self) {
         self.catalog.forget_seen();
@@ -476,7 +468,14 @@ impl Session {
             found: &self.found,
             base_dir: &self.base_dir,
             here: None,
+            follows: false,
+            is_confined: self.is_confined,
         }
+    }
+
+    /// The same for a job that writes: a stream follows materialized tables.
+    fn names_for_writing<'a>(&'a self, ctx: &'a EvalContext) -> CatalogNames<'a> {
+        CatalogNames { follows: ctx.streaming, ..self.names(ctx) }
     }
 
     /// RESET goes back to what the session began with.
@@ -498,7 +497,7 @@ impl Session {
 
     fn bind(&self, inserts: &[Insert]) -> Result<Vec<SinkPlan>> {
         let ctx = self.context();
-        let names = self.names(&ctx);
+        let names = self.names_for_writing(&ctx);
         inserts.iter().map(|insert| Binder::new(&names, &ctx).insert(insert)).collect()
     }
 
@@ -506,50 +505,6 @@ impl Session {
         let ctx = self.context();
         let names = self.names(&ctx);
         Binder::new(&names, &ctx).query(query)
-    }
-
-    /// A query whose rows go to the consumer, or are shown as the print connector shows them.
-    fn collect(&self, query: &Query) -> Result<SinkPlan> {
-        let plan = self.bind_query(query)?;
-        // Whoever looks is shown what is there, also a NULL where the source has promised none.
-        let mut physical = fields(&plan.schema);
-        physical.iter_mut().for_each(|column| column.data_type.nullable = true);
-        let columns = physical
-            .iter()
-            .enumerate()
-            .map(|(index, field)| TableColumn {
-                field: field.clone(),
-                value: ScalarExpr::Column {
-                    index,
-                    name: field.name.clone(),
-                    data_type: field.data_type.clone(),
-                },
-                is_physical: true,
-            })
-            .collect();
-        let table = Table {
-            path: ["default_catalog", "default_database", "collect"].map(str::to_owned),
-            columns,
-            physical,
-            metadata: Vec::new(),
-            watermark: None,
-            primary_key: Vec::new(),
-            partition_keys: Vec::new(),
-            options: BTreeMap::from([("connector".to_owned(), "print".to_owned())]),
-            inferred: false,
-            may_be_absent: false,
-            stream: None,
-        };
-        Ok(SinkPlan {
-            table: Arc::new(table),
-            plan,
-            may_be_null: false,
-            span: query.span(),
-            on_conflict: None,
-            overwrites: false,
-            unnamed: Vec::new(),
-            collect: self.collect.clone(),
-        })
     }
 
     fn inserts(&mut self, inserts: &[Insert]) -> Result<StatementResult> {
@@ -618,26 +573,6 @@ impl Session {
             warnings: self.of_tables.clone(),
         }
     }
-
-    /// A job that computes a query and drops its rows. Of an INSERT that is its query: nothing is written.
-    fn analyze(&mut self, statement: &Statement) -> Result<StatementResult> {
-        let query = match statement {
-            Statement::Query(query) => query,
-            Statement::Insert(insert) => &insert.source,
-            Statement::Execute(statement) => return self.analyze(statement),
-            _ => {
-                let message =
-                    "EXPLAIN ANALYZE runs one query: a SELECT, or an INSERT, of which it writes nothing";
-                return Err(SqlError::new(ErrorKind::Validation, message));
-            }
-        };
-        let sink = self.collect(query)?;
-        let options = BTreeMap::from([("connector".to_owned(), "blackhole".to_owned())]);
-        let table = Table { options, ..(*sink.table).clone() };
-        let sink = SinkPlan { table: Arc::new(table), collect: None, ..sink };
-        let (job, _) = self.job(vec![sink], "explain analyze")?;
-        Ok(StatementResult::Job(Box::new(PlannedJob { analyzes: true, ..job })))
-    }
 }
 
 /// What the binder has asked for; it is added to one by one, so a panic leaves it whole.
@@ -648,8 +583,6 @@ fn found(found: &Mutex<Found>) -> MutexGuard<'_, Found> {
 /// Names a statement that Flink has and Streamkeeper has not.
 fn unsupported(statement: &Statement) -> SqlError {
     let (construct, span) = match statement {
-        Statement::CreateMaterializedTable(create) => ("CREATE MATERIALIZED TABLE", create.table.name.span()),
-        Statement::AlterMaterializedTable { name, .. } => ("ALTER MATERIALIZED TABLE", name.span()),
         Statement::UseModules(names) => ("USE MODULES", names.first().map_or(Span::empty(), |n| n.span)),
         Statement::Describe { name, .. } => {
             ("DESCRIBE of anything but a table, catalog, function or model", name.span())

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::table as connectors;
-use streamkeeper_dataflow::config::secret::{HIDDEN, shown};
+use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, shown};
 
 use super::StatementResult;
 use crate::catalog::{Catalog, CatalogObject, CatalogTable, DescribeRow};
@@ -100,6 +100,19 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             "table name",
             catalog.all_names(&database()?, span)?.into_iter().map(|(name, _)| name).collect(),
         ),
+        ShowKind::MaterializedTables => {
+            let database = database()?;
+            let names = catalog.names(&database).into_iter().map(|(name, _)| name);
+            list(
+                "materialized table name",
+                names.filter(|name| catalog.is_materialized(&database.object(name))).collect(),
+            )
+        }
+        ShowKind::CreateMaterializedTable => {
+            let Some(name) = &show.name else { return Err(unsupported(show)) };
+            let (path, table, _) = catalog.materialized(name)?;
+            Ok(StatementResult::Text(hidden(&table.show_create(&path, false)).into_owned()))
+        }
         ShowKind::Views => {
             let views = catalog.names(&database()?).into_iter().filter(|(_, is_view)| *is_view);
             list("view name", views.map(|(name, _)| name).collect())
@@ -114,7 +127,7 @@ pub(super) fn show(show: &Show, catalog: &Catalog) -> Result<StatementResult> {
             let (path, object) = catalog.resolve(name)?;
             let temporary = catalog.is_temporary(&path);
             match (&*object, show.kind) {
-                (CatalogObject::Table(table), ShowKind::CreateTable) => {
+                (CatalogObject::Table(table), ShowKind::CreateTable) if table.materialized.is_none() => {
                     Ok(StatementResult::Text(without_secrets(table).show_create(&path, temporary)))
                 }
                 (CatalogObject::View(view), ShowKind::CreateView) => {

@@ -1,6 +1,7 @@
 //! `CREATE TABLE … AS SELECT …`: a table with the columns of a query, and the job that fills it.
 
 use sqlparser::ast::{Ident, ObjectName, Query, Spanned};
+use sqlparser::tokenizer::Span;
 
 use super::{Result, Session, StatementResult};
 use crate::catalog::Created;
@@ -8,23 +9,13 @@ use crate::error::SqlError;
 use crate::parser::{
     ColumnDef, ColumnKind, CreateTable, Drop as DropObject, DropKind, Insert, Statement, TypeName,
 };
-use crate::plan::fields;
+use crate::plan::{Column, Plan, fields};
 
 impl Session {
     /// A table with the columns of a query, which is inserted into it.
     pub(super) fn create_table_as(&mut self, create: &CreateTable, query: &Query) -> Result<StatementResult> {
         let plan = self.bind_query(query)?;
-        let mut target = CreateTable { as_query: None, ..create.clone() };
-        // What is declared comes first; of a column that the query has too it says the type.
-        let span = query.span();
-        for column in fields(&plan.schema) {
-            let declared = target.columns.iter().position(|known| known.name.value == column.name);
-            let name = Ident::with_span(span, &column.name);
-            let kind = ColumnKind::Physical(TypeName { data_type: column.data_type, span });
-            let declared = declared.map(|at| target.columns.remove(at));
-            target.columns.push(declared.unwrap_or(ColumnDef { name, kind, comment: None }));
-        }
-        target.order_columns()?;
+        let target = create.with_columns_of(&plan, query.span())?;
         if create.or_replace {
             // The old rows would be gone before the job has read or written any.
             let path = self.catalog.path(&create.name)?;
@@ -38,19 +29,7 @@ impl Session {
         if exists && create.if_not_exists {
             return Ok(StatementResult::Ok("OK".to_owned()));
         }
-        let insert = Insert {
-            overwrite: false,
-            table: create.name.0.clone(),
-            hints: Vec::new(),
-            partition: Vec::new(),
-            columns: fields(&plan.schema)
-                .into_iter()
-                .map(|column| Ident::with_quote_and_span('`', span, column.name))
-                .collect(),
-            source: Box::new(query.clone()),
-            on_conflict: None,
-        };
-        let insert = Statement::Insert(Box::new(insert));
+        let insert = Statement::Insert(Box::new(insert_of(&create.name, query, &plan)));
         let mut result = self.execute_here(&insert);
         match &mut result {
             Ok(StatementResult::Job(job)) => job.statement = Some(insert.to_string()),
@@ -63,7 +42,35 @@ impl Session {
     }
 }
 
+/// The INSERT that puts each column of a query into the table's column of the same name.
+pub(super) fn insert_of(table: &ObjectName, query: &Query, plan: &Plan) -> Insert {
+    let column = |column: &Column| Ident::with_quote_and_span('`', query.span(), &column.name);
+    Insert {
+        overwrite: false,
+        table: table.clone(),
+        hints: Vec::new(),
+        partition: Vec::new(),
+        columns: plan.schema.iter().map(column).collect(),
+        source: Box::new(query.clone()),
+        on_conflict: None,
+    }
+}
+
 impl CreateTable {
+    /// The same table with the columns of a query, and without the query. What is declared comes first; of a column that the query has too it says the type.
+    pub(super) fn with_columns_of(&self, plan: &Plan, span: Span) -> Result<Self> {
+        let mut target = Self { as_query: None, ..self.clone() };
+        for column in fields(&plan.schema) {
+            let declared = target.columns.iter().position(|known| known.name.value == column.name);
+            let name = Ident::with_span(span, &column.name);
+            let kind = ColumnKind::Physical(TypeName { data_type: column.data_type, span });
+            let declared = declared.map(|at| target.columns.remove(at));
+            target.columns.push(declared.unwrap_or(ColumnDef { name, kind, comment: None }));
+        }
+        target.order_columns()?;
+        Ok(target)
+    }
+
     /// Puts the columns in the order that is asked for.
     fn order_columns(&mut self) -> Result<()> {
         let mut ordered = Vec::with_capacity(self.columns.len());

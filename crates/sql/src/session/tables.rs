@@ -11,6 +11,7 @@ use streamkeeper_connectors::table::{metadata_keys, metadata_type};
 
 use crate::binder::scope::Scope;
 use crate::binder::{Binder, Named, Names};
+use crate::catalog::materialized::CONNECTOR;
 use crate::catalog::{Catalog, CatalogObject, CatalogTable, ColumnSource, DatabasePath, ObjectPath};
 use crate::error::SqlError;
 use crate::expr::{EvalContext, ScalarExpr, cast};
@@ -19,6 +20,7 @@ use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
 use crate::plan::{Column, column};
 use crate::session::Found;
 use crate::session::files;
+use crate::session::materialized::scan_hints;
 use crate::session::streams::RegisteredStream;
 
 /// Finds what the binder asks for.
@@ -32,6 +34,10 @@ pub(super) struct CatalogNames<'a> {
     pub(super) base_dir: &'a Path,
     /// Where unqualified names are looked up, if not in the current database.
     pub(super) here: Option<&'a DatabasePath>,
+    /// Materialized tables are read as changelogs, unless a hint says otherwise.
+    pub(super) follows: bool,
+    /// No other tables may be read.
+    pub(super) is_confined: bool,
 }
 
 impl Names for CatalogNames<'_> {
@@ -49,6 +55,13 @@ impl Names for CatalogNames<'_> {
         super::found(self.found).lookups.push(path.clone());
         let names = [path.catalog.clone(), path.database.clone(), path.object.clone()];
         match &*object {
+            CatalogObject::Table(table)
+                if table.materialized.is_some() || table.option("connector") == Some(CONNECTOR) =>
+            {
+                let hints = scan_hints(&path, hints, self.follows).map_err(|error| error.at(span))?;
+                Ok(Named::Table(Arc::new(resolve(&path, &table.for_readers(), &hints, self.ctx)?)))
+            }
+            CatalogObject::Table(_) if self.is_confined => Err(denied(&path.object, span)),
             CatalogObject::Table(table) => {
                 let mut resolved = resolve(&path, table, hints, self.ctx)?;
                 if let Some(stream) = table.stream.and_then(|number| self.streams.get(number)) {
@@ -75,6 +88,9 @@ impl Names for CatalogNames<'_> {
         rowtime: Option<&str>,
         span: Span,
     ) -> Result<Named, SqlError> {
+        if self.is_confined {
+            return Err(denied(path, span));
+        }
         let database = database.or(self.here);
         let (name, table) =
             files::find(self.catalog, self.found, database, path, hints, self.base_dir, span)?;
@@ -90,6 +106,13 @@ impl Names for CatalogNames<'_> {
             None => self.find(database, &[path.to_owned()], hints, span),
         }
     }
+}
+
+/// What the error begins with that a [confined](super::Session::confine) session gives.
+pub const DENIED: &str = "permission denied for table";
+
+fn denied(table: &str, span: Span) -> SqlError {
+    SqlError::validation(format!("{DENIED} {table}: this user may read materialized tables only"), span)
 }
 
 /// No tables: for expressions of a CREATE TABLE.
@@ -139,7 +162,7 @@ fn set_computed_types(table: &mut CatalogTable, ctx: &EvalContext) -> Result<(),
     watermark(table, &columns, ctx).map(|_| ())
 }
 
-fn resolve(
+pub(super) fn resolve(
     path: &ObjectPath,
     table: &CatalogTable,
     hints: &BTreeMap<String, String>,

@@ -214,7 +214,8 @@ impl Master {
         let start = Restarting { due: now, starved: false };
         let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
         Self {
-            coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config),
+            coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config)
+                .staying(graph.stays),
             restarts: Restarts::new(job.restart.clone()),
             retained,
             kept,

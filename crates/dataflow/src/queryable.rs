@@ -1,0 +1,263 @@
+//! Keyed state that others can read by its name: the seam between the subtasks that keep a materialized table, and whoever asks them.
+//!
+//! A subtask [serves](serve) its rows as a [`Shard`]. A [`Directory`] says which shards a table has, in this process or in others.
+//!
+//! Invariant: a shard shows the rows of a complete checkpoint, so that nobody sees what a restart takes back. Shards of the same [`Version`] are one moment.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use arrow::array::RecordBatch;
+use serde::{Deserialize, Serialize};
+
+use crate::channel::lock;
+use crate::element::CheckpointId;
+
+/// The name of a table in a cluster's catalog.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TableName {
+    /// Its database.
+    pub database: String,
+    /// Its own name.
+    pub name: String,
+}
+
+impl fmt::Display for TableName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.database, self.name)
+    }
+}
+
+/// A moment of a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Version {
+    /// Of the subtasks that have the rows.
+    pub attempt: u32,
+    /// 0: the one that they were restored from.
+    pub checkpoint: CheckpointId,
+}
+
+/// What a reader takes the table to be. Each column is its name and its type, so that a table that has changed is never read as the one before.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wanted {
+    /// Those that it reads.
+    pub columns: Vec<String>,
+    /// Those that tell rows apart; none: the reader does not care.
+    pub key: Vec<String>,
+}
+
+/// What a shard is asked for.
+#[derive(Debug, Clone)]
+pub enum Question {
+    /// Nothing but its [`Head`].
+    Status,
+    /// The rows of these keys, which differ. One that has none comes with a count of 0.
+    Keys(RecordBatch),
+    /// All rows.
+    All,
+    /// All rows, [`Piece::Whole`], and then the rows of all keys that change.
+    Follow,
+}
+
+/// A question, and who asks.
+#[derive(Debug, Clone)]
+pub struct Request<'a> {
+    /// The columns of the answer.
+    pub wanted: &'a Wanted,
+    /// The latest that another shard has shown: its checkpoint is complete, whether this one has heard so or not.
+    pub seen: Option<Version>,
+    /// What is asked.
+    pub question: Question,
+}
+
+/// How an answer begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// Of its rows.
+    pub version: Version,
+    /// How many shards there are.
+    pub parallelism: usize,
+    /// How many key groups they have together.
+    pub max_parallelism: u16,
+    /// All that the shard has.
+    pub rows: u64,
+    /// What they take, in memory and on disk.
+    pub bytes: u64,
+    /// Since the moment that they are of.
+    pub age_ms: u64,
+    /// All input was read by then.
+    pub is_final: bool,
+}
+
+/// What follows the head.
+#[derive(Debug)]
+pub enum Piece {
+    /// The wanted columns, and behind them how often each row is there: an `Int64`.
+    Rows(RecordBatch),
+    /// All rows have come, and changes follow. It is said again while there are none.
+    Whole,
+}
+
+/// Why there are no rows, for a person.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Trouble {
+    /// It may pass by itself.
+    #[error("{0}")]
+    Passing(String),
+    /// There is no such table, or its job has ended: somebody has to do something.
+    #[error("{0}")]
+    Gone(String),
+    /// The table is another one than its reader thinks.
+    #[error("{0}")]
+    Unfit(String),
+}
+
+/// The rows that one subtask has.
+pub trait Shard: Send + Sync {
+    /// Asks. One that is elsewhere does not wait for the answer, so that several are asked at about the same time.
+    ///
+    /// # Errors
+    /// When it cannot be asked.
+    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn Answer>, Trouble>;
+}
+
+/// What a shard answers.
+pub trait Answer: Send {
+    /// Waits for its head. It is asked for once, before all else.
+    ///
+    /// # Errors
+    /// When there is none.
+    fn head(&mut self) -> Result<Head, Trouble>;
+
+    /// Gives the rest to `each`, until that has had enough: false.
+    ///
+    /// # Errors
+    /// When it breaks off.
+    fn read(self: Box<Self>, each: &mut dyn FnMut(Piece) -> bool) -> Result<(), Trouble>;
+}
+
+/// Where a table is, and what is known of it for as long as it is there.
+pub struct Location {
+    /// By subtask.
+    pub shards: Vec<Arc<dyn Shard>>,
+    /// How many key groups they have, once one has said so.
+    pub max_parallelism: OnceLock<u16>,
+    seen: Mutex<Option<Version>>,
+}
+
+impl Location {
+    /// Of these shards.
+    pub fn new(shards: Vec<Arc<dyn Shard>>) -> Self {
+        Self { shards, max_parallelism: OnceLock::new(), seen: Mutex::default() }
+    }
+
+    /// Asks a shard.
+    ///
+    /// # Errors
+    /// As [`Shard::ask`].
+    pub fn ask(&self, shard: usize, wanted: &Wanted, question: Question) -> Result<Box<dyn Answer>, Trouble> {
+        let seen = *lock(&self.seen);
+        self.shards[shard].ask(&Request { wanted, seen, question })
+    }
+
+    /// Waits for the head of an answer.
+    ///
+    /// # Errors
+    /// When there is none, or the table has other shards by now.
+    pub fn head(&self, answer: &mut dyn Answer) -> Result<Head, Trouble> {
+        let head = answer.head()?;
+        if head.parallelism != self.shards.len() {
+            return Err(Trouble::Passing("its job is being rescaled".into()));
+        }
+        self.max_parallelism.get_or_init(|| head.max_parallelism);
+        let mut seen = lock(&self.seen);
+        *seen = (*seen).max(Some(head.version));
+        Ok(head)
+    }
+
+    /// Asks all shards the same.
+    ///
+    /// # Errors
+    /// When one does not answer.
+    pub fn ask_all(
+        &self,
+        wanted: &Wanted,
+        question: &Question,
+    ) -> Result<Vec<(Head, Box<dyn Answer>)>, Trouble> {
+        let asked = (0..self.shards.len()).map(|shard| self.ask(shard, wanted, question.clone()));
+        let asked = asked.collect::<Result<Vec<_>, _>>()?;
+        asked.into_iter().map(|mut answer| Ok((self.head(&mut *answer)?, answer))).collect()
+    }
+}
+
+/// Knows where tables are.
+pub trait Directory: Send + Sync {
+    /// Where a table is: the same value for as long as it stays there. `is_doubted`: what was said last has not worked.
+    ///
+    /// # Errors
+    /// When it is nowhere.
+    fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<Location>, Trouble>;
+}
+
+static DIRECTORIES: Mutex<Vec<Weak<dyn Directory>>> = Mutex::new(Vec::new());
+
+/// Lets this process find tables by a directory, for as long as somebody has that.
+pub fn look_in(directory: &Arc<dyn Directory>) {
+    let mut all = lock(&DIRECTORIES);
+    all.retain(|known| known.strong_count() > 0);
+    all.push(Arc::downgrade(directory));
+}
+
+/// The directory of this process.
+///
+/// # Errors
+/// When it is of no cluster.
+pub fn directory() -> Result<Arc<dyn Directory>, Trouble> {
+    let none = || {
+        Trouble::Unfit(
+            "it is in a cluster, and this process is not: use `streamkeeper sql -m HOST:PORT`".into(),
+        )
+    };
+    lock(&DIRECTORIES).iter().find_map(Weak::upgrade).ok_or_else(none)
+}
+
+/// By lineage and subtask.
+type Shards = BTreeMap<String, BTreeMap<usize, Arc<dyn Shard>>>;
+
+static SERVED: Mutex<Shards> = Mutex::new(BTreeMap::new());
+
+/// A shard that this process serves until this is dropped.
+pub struct Served {
+    lineage: String,
+    subtask: usize,
+    shard: Arc<dyn Shard>,
+}
+
+/// Serves the shard of a subtask, in the place of that of an earlier attempt.
+pub fn serve(lineage: &str, subtask: usize, shard: Arc<dyn Shard>) -> Served {
+    lock(&SERVED).entry(lineage.to_owned()).or_default().insert(subtask, shard.clone());
+    Served { lineage: lineage.to_owned(), subtask, shard }
+}
+
+/// The shard that this process serves of a subtask.
+///
+/// # Errors
+/// When there is none.
+pub fn served(lineage: &str, subtask: usize) -> Result<Arc<dyn Shard>, Trouble> {
+    let found = lock(&SERVED).get(lineage).and_then(|shards| shards.get(&subtask).cloned());
+    found.ok_or_else(|| Trouble::Passing("its job is being started or restored".into()))
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        let mut all = lock(&SERVED);
+        let Some(shards) = all.get_mut(&self.lineage) else { return };
+        if shards.get(&self.subtask).is_some_and(|shard| Arc::ptr_eq(shard, &self.shard)) {
+            shards.remove(&self.subtask);
+        }
+        if shards.is_empty() {
+            all.remove(&self.lineage);
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Materialized tables in the catalog: a table with the query that fills it.
+//!
+//! Invariant: it is in `default_catalog`, and nothing but its own statements changes or drops it, since a job belongs to it.
+
+use std::fmt::Write as _;
+
+use sqlparser::ast::{Expr, ObjectName, Query, Spanned as _};
+
+use super::kept::Kept;
+use super::{Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath, Result};
+use crate::error::SqlError;
+use crate::operators::materialized_table::Shape;
+use crate::parser::{Drop, to_sql};
+
+/// The connector by which jobs read one.
+pub(crate) const CONNECTOR: &str = "materialized";
+
+/// The option that says which columns tell its rows apart though they are no primary key, counted from 1.
+pub(crate) const KEY: &str = "key";
+
+/// The option that says what relative paths of its query are relative to.
+pub(crate) const DIRECTORY: &str = "directory";
+
+/// What makes a table a materialized one.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Materialized {
+    /// What its rows are.
+    pub query: Box<Query>,
+    /// `FRESHNESS`.
+    pub freshness: Option<Expr>,
+    /// The database in which the query's unqualified names are looked up.
+    pub database: DatabasePath,
+}
+
+impl Materialized {
+    /// What its statement ends with.
+    pub(super) fn clauses(&self) -> String {
+        let mut out = String::new();
+        if let Some(freshness) = &self.freshness {
+            let _ = writeln!(out, "FRESHNESS = {}", to_sql(freshness));
+        }
+        out + "AS " + &to_sql(&*self.query)
+    }
+}
+
+/// The positions that a value of [`KEY`] names among so many columns; `None`: it is no such value.
+pub(crate) fn key_positions(value: &str, columns: usize) -> Option<Vec<usize>> {
+    value
+        .split(',')
+        .map(|at| at.trim().parse::<usize>().ok()?.checked_sub(1).filter(|at| *at < columns))
+        .collect()
+}
+
+impl CatalogTable {
+    /// The same table as other jobs have it: without its query.
+    pub(crate) fn for_readers(&self) -> Self {
+        let mut table = self.clone();
+        if table.materialized.take().is_some() {
+            table.options.retain(|(key, _)| key == KEY);
+            table.options.push(("connector".to_owned(), CONNECTOR.to_owned()));
+        }
+        table
+    }
+
+    /// Of a materialized table the columns that are kept, and its key.
+    pub fn shape(&self) -> Option<Shape> {
+        self.materialized.as_ref()?;
+        let physical = self.columns.iter().filter(|column| column.is_persisted());
+        let field = |column: &super::Column| Some(super::Field::new(&column.name, column.data_type.clone()?));
+        let columns: Vec<_> = physical.map(field).collect::<Option<_>>()?;
+        let key = match (&self.primary_key, self.option(KEY)) {
+            (Some(key), _) => {
+                key.columns.iter().filter_map(|name| columns.iter().position(|of| of.name == *name)).collect()
+            }
+            (None, Some(key)) => key_positions(key, columns.len())?,
+            (None, None) => Vec::new(),
+        };
+        Some(Shape { columns, key })
+    }
+}
+
+impl Catalog {
+    /// Whether a materialized table has this name.
+    pub fn is_materialized(&self, path: &ObjectPath) -> bool {
+        self.kept(path).is_some_and(Kept::is_materialized)
+    }
+
+    /// Whether there is any, or a job has been told of one.
+    pub(crate) fn has_materialized(&self) -> bool {
+        let databases =
+            self.catalogs.get(DEFAULT_CATALOG).into_iter().flat_map(|entry| entry.databases.values());
+        databases
+            .flat_map(|database| database.objects.values())
+            .any(|kept| kept.is_materialized() || kept.is_of_connector(CONNECTOR))
+    }
+
+    /// The materialized table of a name.
+    pub(crate) fn materialized(&self, name: &ObjectName) -> Result<(ObjectPath, CatalogTable, Materialized)> {
+        let (path, object) = self.resolve(name)?;
+        match &*object {
+            CatalogObject::Table(table @ CatalogTable { materialized: Some(how), .. }) => {
+                Ok((path, table.clone(), how.clone()))
+            }
+            other => {
+                Err(SqlError::catalog(format!("`{path}` is a {}, and no materialized table", other.kind()))
+                    .at(name.span()))
+            }
+        }
+    }
+
+    /// Where a new one may be.
+    pub(crate) fn place_for_materialized(&self, name: &ObjectName) -> Result<ObjectPath> {
+        let path = self.path(name)?;
+        if path.catalog != DEFAULT_CATALOG {
+            let message = format!(
+                "a materialized table is kept by the cluster, so its name begins with {DEFAULT_CATALOG}"
+            );
+            return Err(SqlError::validation(message, name.span()));
+        }
+        Ok(path)
+    }
+
+    /// Adds a materialized table, or puts it in the place of the one that is there.
+    pub(crate) fn put_materialized(&mut self, name: &ObjectName, table: CatalogTable) -> Result<()> {
+        let path = self.path(name)?;
+        if self.is_materialized(&path) {
+            self.forget_object(&path);
+        }
+        self.add(name, false, false, CatalogObject::Table(table)).map(drop)
+    }
+
+    pub(super) fn drop_materialized(&mut self, drop: &Drop) -> Result<()> {
+        let path = self.path(&drop.name)?;
+        if self.is_materialized(&path) {
+            self.forget_object(&path);
+        } else if !drop.if_exists {
+            return Err(
+                SqlError::catalog(format!("materialized table `{path}` does not exist")).at(drop.name.span())
+            );
+        }
+        Ok(())
+    }
+
+    /// Refuses `verb` TABLE of a materialized table.
+    pub(super) fn refuse_materialized(&self, verb: &str, name: &ObjectName) -> Result<()> {
+        let path = self.path(name)?;
+        if self.is_materialized(&path) {
+            let message = format!("`{path}` is a materialized table; use {verb} MATERIALIZED TABLE");
+            return Err(SqlError::catalog(message).at(name.span()));
+        }
+        Ok(())
+    }
+
+    /// Makes another database the current one, and gives the one that was.
+    pub(crate) fn enter(&mut self, database: DatabasePath) -> DatabasePath {
+        std::mem::replace(&mut self.current, database)
+    }
+}

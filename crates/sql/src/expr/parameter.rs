@@ -1,0 +1,52 @@
+//! Parameters of a prepared query: values that come later, and take their type from what stands beside them.
+//!
+//! A query with parameters is only [described](crate::session::Session::describe_query). It runs once literals stand in their places.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use sqlparser::ast::Expr as Ast;
+use streamkeeper_connectors::schema::{DataType, TypeKind};
+
+use super::{ScalarExpr, literal_null};
+
+const PREFIX: &str = "$parameter ";
+
+/// What stands for the parameter of this number in a query's text.
+pub fn text(number: usize) -> String {
+    format!("`{PREFIX}{number}`")
+}
+
+/// The types that parameters were given, by their numbers.
+#[derive(Debug, Clone, Default)]
+pub struct Parameters(Arc<Mutex<BTreeMap<usize, DataType>>>);
+
+impl Parameters {
+    pub(crate) fn types(&self) -> BTreeMap<usize, DataType> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The number of the parameter that an expression is.
+    pub(super) fn number(expr: &Ast) -> Option<usize> {
+        match expr {
+            Ast::Identifier(name) => name.value.strip_prefix(PREFIX)?.parse().ok(),
+            Ast::Nested(inner) => Self::number(inner),
+            _ => None,
+        }
+    }
+
+    /// A parameter as an argument of `function`, beside one of this type. Where it first stands decides.
+    pub(super) fn bind(&self, number: usize, function: &str, beside: Option<&DataType>) -> ScalarExpr {
+        use TypeKind as T;
+        let kind = match (function, beside.map(|beside| &beside.kind)) {
+            ("AND" | "OR" | "NOT", _) => T::Boolean,
+            ("+" | "-", Some(T::Timestamp(_) | T::TimestampLtz(_) | T::Time(_))) => T::IntervalDayTime,
+            ("*" | "/", Some(T::IntervalDayTime | T::IntervalYearMonth))
+            | ("ROUND" | "SUBSTRING" | "LEFT" | "RIGHT", _) => T::Int,
+            (_, None | Some(T::Null | T::Char(_) | T::Varchar(_))) | ("||", _) => DataType::string().kind,
+            (_, Some(kind)) => kind.clone(),
+        };
+        let mut types = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        literal_null(types.entry(number).or_insert(kind.into()).clone())
+    }
+}

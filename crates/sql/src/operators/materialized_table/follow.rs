@@ -1,0 +1,154 @@
+//! Makes a changelog of what a materialized table says of its keys.
+//!
+//! It keeps the rows that it has given. So the table need not remember anything for a job that is away: it tells all rows again, between [`BEGIN`] and
+//! [`WHOLE`], and those that are not among them are taken back.
+//!
+//! Invariant: the changes given so far add up to the rows that are kept. A row that is told again as it was is no change.
+
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, Int8Array, Int64Array, RecordBatch, new_null_array,
+};
+use arrow::compute::{filter_record_batch, interleave};
+use arrow::datatypes::{Int64Type, SchemaRef};
+use streamkeeper_connectors::schema::{Field, to_arrow_schema};
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::BATCH_ROWS;
+use super::rows::{Rows, counted, marks};
+use crate::operators::calc::changelog_schema;
+use crate::operators::join::held::Held;
+use crate::operators::keyed::Keyed;
+use crate::operators::keys::key_columns;
+use crate::operators::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+
+/// In the place of a count: all rows follow.
+pub(super) const BEGIN: i64 = -1;
+/// All have come.
+pub(super) const WHOLE: i64 = -2;
+
+/// A batch that says one of these.
+pub(super) fn mark(schema: &SchemaRef, what: i64) -> OperatorResult<RecordBatch> {
+    let mut columns: Vec<ArrayRef> =
+        schema.fields().iter().map(|field| new_null_array(field.data_type(), 1)).collect();
+    columns.pop();
+    columns.push(Arc::new(Int64Array::from_value(what, 1)));
+    Ok(RecordBatch::try_new(schema.clone(), columns)?)
+}
+
+/// Takes rows with their counts, of which no two in a batch have the same key.
+pub(crate) struct Follow {
+    columns: Vec<Field>,
+    key: Vec<usize>,
+    /// Of the changes: the first columns, and the row kind.
+    output: SchemaRef,
+    /// Tells whether rows are equal in these.
+    contents: Held,
+    rows: Option<Keyed<Rows>>,
+}
+
+impl Follow {
+    /// Of rows with these columns, of which the first so many are given.
+    pub(crate) fn new(columns: Vec<Field>, key: Vec<usize>, given: usize) -> Self {
+        let contents = Held::new("followed", &columns[..given], &[], false, true, false);
+        Self { output: changelog_schema(&columns[..given], true), contents, columns, key, rows: None }
+    }
+
+    /// What its source gives.
+    pub(crate) fn input(columns: &[Field]) -> SchemaRef {
+        to_arrow_schema(&counted(columns))
+    }
+
+    fn rows(&mut self) -> OperatorResult<&mut Keyed<Rows>> {
+        self.rows.as_mut().ok_or_else(|| OperatorError::fatal("the table is not open"))
+    }
+
+    fn change(&mut self, new: RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let (keys, given) = (key_columns(&new, &self.key)?, self.output.fields().len() - 1);
+        let old = self.rows()?.find(&keys, new.num_rows())?;
+        self.rows()?.on_batch(0, new.clone(), out)?;
+        let content = |rows: &RecordBatch| match given {
+            0 => Ok(vec![0; rows.num_rows()]),
+            _ => self.contents.content(&rows.project(&(0..given).collect::<Vec<_>>())?),
+        };
+        let (was, is) = (content(&old)?, content(&new)?);
+        let (before, after) = (marks(&old).0, new.column(self.columns.len()).as_primitive::<Int64Type>());
+        let mut changes: Vec<(usize, usize, i8)> = Vec::new();
+        let mut give = |changes: &mut Vec<(usize, usize, i8)>| {
+            let places: Vec<_> = changes.iter().map(|(side, row, _)| (*side, *row)).collect();
+            let columns = (0..given).map(|at| interleave(&[old.column(at), new.column(at)], &places));
+            let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
+            columns.push(Arc::new(Int8Array::from_iter_values(changes.drain(..).map(|(.., kind)| kind))));
+            out.emit(RecordBatch::try_new(self.output.clone(), columns)?)
+        };
+        for row in 0..new.num_rows() {
+            let (before, after) =
+                (if before.is_valid(row) { before.value(row) } else { 0 }, after.value(row));
+            if before > 0 && after > 0 && was[row] != is[row] {
+                changes.extend([(0, row, UPDATE_BEFORE), (1, row, UPDATE_AFTER)]);
+            }
+            for _ in 0..before.abs_diff(after) {
+                changes.push(if after > before { (1, row, INSERT) } else { (0, row, DELETE) });
+                if changes.len() >= BATCH_ROWS {
+                    give(&mut changes)?;
+                }
+            }
+        }
+        if changes.is_empty() { Ok(()) } else { give(&mut changes) }
+    }
+
+    /// Takes back the rows that were not told since [`BEGIN`].
+    fn sweep(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let (schema, width) = (Self::input(&self.columns), self.columns.len());
+        let (epoch, all) = self.rows().map(|rows| (rows.held.state.epoch, rows.snapshot_rows()))?;
+        all.read(&(0..width + 2).collect::<Vec<_>>(), &mut |rows| {
+            let gone = filter_record_batch(
+                &rows,
+                &BooleanArray::from_unary(marks(&rows).1, |written| written < epoch),
+            )?;
+            if gone.num_rows() == 0 {
+                return Ok(());
+            }
+            let none: ArrayRef = Arc::new(Int64Array::from_value(0, gone.num_rows()));
+            self.change(
+                RecordBatch::try_new(schema.clone(), [&gone.columns()[..width], &[none]].concat())?,
+                out,
+            )
+        })
+    }
+}
+
+impl Operator<RecordBatch, RecordBatch> for Follow {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        if self.output.fields().len() > 1 {
+            self.contents.open()?;
+        }
+        self.rows = Some(Keyed::restored(&self.columns, self.key.clone(), false, context)?);
+        Ok(())
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        match batch.column(self.columns.len()).as_primitive::<Int64Type>().values().first() {
+            Some(&BEGIN) => self.rows().map(|rows| rows.held.state.epoch += 1),
+            Some(&WHOLE) => self.sweep(out),
+            _ => self.change(batch, out),
+        }
+    }
+
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.rows.iter_mut().for_each(|rows| rows.builds_on(checkpoint));
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        self.rows()?.snapshot(checkpoint)
+    }
+}

@@ -1,0 +1,194 @@
+//! What a shard remembers so that it can show the rows of the latest complete checkpoint while later ones are written. Pure.
+//!
+//! The rows of an epoch are those that are kept and were written in it or before, and those among the replaced ones that were. So a new key costs
+//! nothing here, and one that is written again and again a row for each epoch.
+//!
+//! Invariant: of each key at most one row is of the epoch that is shown, kept or replaced.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Instant;
+
+use arrow::array::{ArrayRef, BooleanArray, RecordBatch};
+use arrow::compute::filter_record_batch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::element::CheckpointId;
+
+use super::rows::{Changed, Epoch, marks};
+use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
+
+/// One checkpoint is in flight at a time; the others are savepoints, have failed, or are complete and will be told so in a moment.
+const MOST_PENDING: usize = 4;
+
+/// Of the keys that have changed. Whoever has not heard of those that go reads all rows again.
+const MOST_KEY_BYTES: usize = 64 << 20;
+
+/// The end of an epoch.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Barrier {
+    pub(super) epoch: Epoch,
+    pub(super) checkpoint: CheckpointId,
+    pub(super) at: Instant,
+    pub(super) rows: u64,
+    /// All input was read.
+    pub(super) is_final: bool,
+}
+
+/// Batches by the epoch in which they came, the oldest first.
+#[derive(Default)]
+struct Log {
+    batches: VecDeque<(Epoch, RecordBatch)>,
+    bytes: usize,
+}
+
+impl Log {
+    fn push(&mut self, epoch: Epoch, batch: RecordBatch) {
+        if batch.num_rows() > 0 {
+            self.bytes += batch.get_array_memory_size();
+            self.batches.push_back((epoch, batch));
+        }
+    }
+
+    /// Forgets those up to an epoch.
+    fn forget(&mut self, last: Epoch) {
+        while self.batches.front().is_some_and(|(epoch, _)| *epoch <= last) {
+            self.bytes -= self.batches.pop_front().map_or(0, |(_, batch)| batch.get_array_memory_size());
+        }
+    }
+}
+
+/// Where the replaced rows of the epoch that is shown are, in the first so many batches. It is made when somebody asks.
+struct Index {
+    keys: GroupTable,
+    places: Vec<(usize, usize)>,
+    batches: usize,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct History {
+    shown: Option<Barrier>,
+    pending: VecDeque<Barrier>,
+    replaced: Log,
+    index: Option<Index>,
+    keys: Log,
+    /// Up to this epoch it is not known any more which keys have changed.
+    forgotten: Epoch,
+    /// Up to which epoch each has heard of changes, by their numbers.
+    followers: BTreeMap<u64, Epoch>,
+}
+
+impl History {
+    /// What is shown; `None`: no checkpoint is complete yet.
+    pub(super) fn shown(&self) -> Option<Barrier> {
+        self.shown
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let index = self.index.as_ref().map_or(0, |index| index.keys.bytes(0) + size_of_val(&*index.places));
+        self.replaced.bytes + self.keys.bytes + index
+    }
+
+    pub(super) fn note(&mut self, epoch: Epoch, changed: Changed) {
+        self.replaced.push(epoch, changed.replaced);
+        if epoch > self.forgotten {
+            self.keys.push(epoch, changed.keys);
+        }
+        while let Some((oldest, _)) = self.keys.batches.front().filter(|_| self.keys.bytes > MOST_KEY_BYTES) {
+            self.forgotten = *oldest;
+            self.keys.forget(self.forgotten);
+        }
+    }
+
+    pub(super) fn on_barrier(&mut self, barrier: Barrier) -> OperatorResult<()> {
+        self.pending.push_back(barrier);
+        if self.pending.len() <= MOST_PENDING {
+            return Ok(());
+        }
+        // Checkpoints fail one after the other: what only these would have shown goes.
+        self.pending.pop_front();
+        self.index = None;
+        let epochs: Vec<Epoch> =
+            self.shown.iter().chain(&self.pending).map(|barrier| barrier.epoch).collect();
+        for (replaced_in, rows) in std::mem::take(&mut self.replaced).batches {
+            let is_needed =
+                |written: &Epoch| Some(epochs.iter().any(|epoch| (*written..replaced_in).contains(epoch)));
+            let needed: BooleanArray = marks(&rows).1.values().iter().map(is_needed).collect();
+            self.replaced.push(replaced_in, filter_record_batch(&rows, &needed)?);
+        }
+        Ok(())
+    }
+
+    /// Shows the rows of a checkpoint from now on; false: it is none of those that may be shown next.
+    pub(super) fn complete(&mut self, checkpoint: CheckpointId) -> bool {
+        let Some(at) = self.pending.iter().position(|barrier| barrier.checkpoint == checkpoint) else {
+            return false;
+        };
+        let barrier = self.pending[at];
+        self.pending.drain(..=at);
+        (self.shown, self.index) = (Some(barrier), None);
+        self.replaced.forget(barrier.epoch);
+        self.keys.forget(self.followers.values().copied().fold(barrier.epoch, Epoch::min));
+        true
+    }
+
+    /// Rows that have been replaced since the epoch that is shown; some are later ones.
+    pub(super) fn replaced(&self) -> impl Iterator<Item = &RecordBatch> {
+        self.replaced.batches.iter().map(|(_, rows)| rows)
+    }
+
+    /// Of each of some keys the batch and the row among the replaced ones that is of the epoch that is shown. `by`: their columns that are the key.
+    pub(super) fn find(
+        &mut self,
+        by: &[usize],
+        keys: &[ArrayRef],
+        count: usize,
+    ) -> OperatorResult<Vec<Option<(&RecordBatch, usize)>>> {
+        let Some(shown) = self.shown.filter(|_| !self.replaced.batches.is_empty()) else {
+            return Ok(vec![None; count]);
+        };
+        let mut index = match self.index.take() {
+            Some(index) => index,
+            None => {
+                let types: Vec<_> = keys.iter().map(|key| key.data_type().clone()).collect();
+                Index { keys: GroupTable::new(&types)?, places: Vec::new(), batches: 0 }
+            }
+        };
+        let mut ids = Vec::new();
+        for (batch, (_, rows)) in self.replaced.batches.iter().enumerate().skip(index.batches) {
+            index.keys.intern(&key_columns(rows, by)?, rows.num_rows(), &mut ids)?;
+            index.places.resize(index.keys.capacity(), (usize::MAX, 0));
+            for (row, written) in marks(rows).1.values().iter().enumerate() {
+                if *written <= shown.epoch {
+                    index.places[ids[row] as usize] = (batch, row);
+                }
+            }
+        }
+        index.batches = self.replaced.batches.len();
+        let index = self.index.insert(index);
+        index.keys.lookup(keys, count, &mut ids)?;
+        let found = |id: u32| {
+            let (batch, row) = (id != NO_GROUP).then(|| index.places[id as usize])?;
+            Some((&self.replaced.batches.get(batch)?.1, row))
+        };
+        Ok(ids.into_iter().map(found).collect())
+    }
+
+    /// Somebody has the rows that are shown, and wants to hear what changes. Gives his number.
+    pub(super) fn follow(&mut self) -> u64 {
+        let number = self.followers.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.followers.insert(number, self.shown.map_or(0, |shown| shown.epoch));
+        number
+    }
+
+    /// The keys that have changed in what is shown since a follower last heard; `None`: too many to remember.
+    pub(super) fn news(&mut self, follower: u64) -> Option<Vec<RecordBatch>> {
+        let (now, heard) = (self.shown?.epoch, self.followers.get_mut(&follower)?);
+        let heard = std::mem::replace(heard, now);
+        let new = self.keys.batches.iter().filter(|(epoch, _)| (heard + 1..=now).contains(epoch));
+        (heard == now || heard >= self.forgotten).then(|| new.map(|(_, keys)| keys.clone()).collect())
+    }
+
+    pub(super) fn unfollow(&mut self, follower: u64) {
+        self.followers.remove(&follower);
+    }
+}

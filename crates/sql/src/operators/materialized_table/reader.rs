@@ -1,0 +1,265 @@
+//! All shards of a table as one, wherever they are and while they move.
+//!
+//! Invariants: all rows of a scan are of one checkpoint. What goes wrong before the first row is tried again; after it, the scan fails.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
+use arrow::compute::take_record_batch;
+use arrow::datatypes::{Int64Type, SchemaRef};
+use streamkeeper_connectors::lookup::{AskedTable, Cache, LookupSource, LookupTable};
+use streamkeeper_connectors::schema::{Field, to_arrow_schema};
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::key_group::{key_group, subtask_of};
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::queryable::{
+    Answer, Location, Piece, Question, TableName, Trouble, Wanted, directory,
+};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::{BATCH_ROWS, Shape};
+use crate::operators::keys::{GroupTable, hash_columns};
+
+/// How long a reader waits for a table whose job is being started, restored or moved.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Between two tries, at first and at most.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+
+/// Reads some columns of a materialized table.
+#[derive(Debug, Clone)]
+pub struct Reader {
+    name: TableName,
+    wanted: Wanted,
+    keys: SchemaRef,
+}
+
+/// Whether the rows are still wanted.
+pub(super) type GoesOn<'a> = &'a (dyn Fn() -> bool + Sync);
+
+fn unfit(error: impl ToString) -> Trouble {
+    Trouble::Unfit(error.to_string())
+}
+
+impl Reader {
+    /// Of the columns at these positions.
+    pub fn new(name: TableName, shape: &Shape, columns: &[usize]) -> Self {
+        let keys: Vec<Field> = shape.kept_by().into_iter().map(|at| shape.columns[at].clone()).collect();
+        Self { name, wanted: shape.wanted(columns), keys: to_arrow_schema(&keys) }
+    }
+
+    pub(super) fn name(&self) -> &TableName {
+        &self.name
+    }
+
+    /// Says of which table it is.
+    pub(super) fn failure(&self, trouble: &Trouble) -> OperatorError {
+        let message = format!("materialized table `{}` cannot be read: {trouble}", self.name);
+        if matches!(trouble, Trouble::Unfit(_)) {
+            OperatorError::fatal(message)
+        } else {
+            OperatorError::recoverable(message)
+        }
+    }
+
+    /// Does something with the table, again if that may help.
+    fn patiently<T>(
+        &self,
+        goes_on: GoesOn<'_>,
+        work: impl Fn(&Arc<Location>) -> Result<T, Trouble>,
+    ) -> Result<T, Trouble> {
+        let (directory, began, mut pause) = (directory()?, Instant::now(), Duration::ZERO);
+        loop {
+            match directory.find(&self.name, !pause.is_zero()).and_then(|location| work(&location)) {
+                Err(Trouble::Passing(_)) if began.elapsed() < PATIENCE && goes_on() => {
+                    std::thread::sleep(pause)
+                }
+                done => return done,
+            }
+            pause = (2 * pause).clamp(PAUSE.0, PAUSE.1);
+        }
+    }
+
+    /// The rows that these keys have, each from the subtask that keeps it. `keys` are the columns of the table's key; `goes_on` is asked while the table is
+    /// waited for.
+    ///
+    /// # Errors
+    /// When the table is gone, has been altered, or does not answer in time.
+    pub fn look_up(
+        &self,
+        keys: Vec<ArrayRef>,
+        goes_on: &(dyn Fn() -> bool + Sync),
+    ) -> OperatorResult<Vec<RecordBatch>> {
+        let keys = distinct(RecordBatch::try_new(self.keys.clone(), keys)?)?;
+        let found = self.patiently(goes_on, |location| {
+            let mut asked = Vec::new();
+            for (shard, keys) in by_shard(location, &keys)?.into_iter().enumerate() {
+                asked.extend(
+                    keys.map(|keys| location.ask(shard, &self.wanted, Question::Keys(keys))).transpose()?,
+                );
+            }
+            let mut found = Vec::new();
+            for mut answer in asked {
+                location.head(&mut *answer)?;
+                answer.read(&mut |piece| {
+                    if let Piece::Rows(rows) = piece {
+                        found.push(rows);
+                    }
+                    true
+                })?;
+            }
+            Ok(found)
+        });
+        let mut rows = Vec::new();
+        for counted in found.map_err(|trouble| self.failure(&trouble))? {
+            repeated(&counted, &mut |batch| {
+                rows.push(batch);
+                true
+            })?;
+        }
+        Ok(rows)
+    }
+
+    /// Gives all rows to `each`, on several threads, until that has had enough: false.
+    pub(super) fn scan(
+        &self,
+        goes_on: GoesOn<'_>,
+        each: &(dyn Fn(RecordBatch) -> bool + Sync),
+    ) -> OperatorResult<()> {
+        let answers = self.patiently(goes_on, |location| {
+            let answers = location.ask_all(&self.wanted, &Question::All)?;
+            match answers.iter().all(|(head, _)| head.version == answers[0].0.version) {
+                true => Ok(answers.into_iter().map(|(_, answer)| answer).collect()),
+                // Those that are behind hear of the checkpoint with the next question.
+                false => Err(Trouble::Passing("its subtasks show different checkpoints".into())),
+            }
+        });
+        let give = |_, piece| match piece {
+            Piece::Rows(rows) => repeated(&rows, &mut |rows| each(rows)).map_err(unfit),
+            Piece::Whole => Ok(true),
+        };
+        answers.and_then(|answers| read_all(answers, &give)).map_err(|trouble| self.failure(&trouble))
+    }
+
+    /// Begins to follow the table: where it is, and what each shard says.
+    pub(super) fn follow(
+        &self,
+        goes_on: GoesOn<'_>,
+    ) -> Result<(Arc<Location>, Vec<Box<dyn Answer>>), Trouble> {
+        self.patiently(goes_on, |location| {
+            let answers = location.ask_all(&self.wanted, &Question::Follow)?;
+            Ok((location.clone(), answers.into_iter().map(|(_, answer)| answer).collect()))
+        })
+    }
+}
+
+/// Gives `each` the pieces of all answers with the number of their shard, on a thread for each, until it has had enough or anything fails.
+pub(super) fn read_all(
+    answers: Vec<Box<dyn Answer>>,
+    each: &(dyn Fn(usize, Piece) -> Result<bool, Trouble> + Sync),
+) -> Result<(), Trouble> {
+    let ended = std::sync::OnceLock::new();
+    let read = |shard: usize, answer: Box<dyn Answer>| {
+        let read = answer.read(&mut |piece| {
+            match each(shard, piece) {
+                Ok(true) => {}
+                other => drop(ended.set(other.map(drop))),
+            }
+            ended.get().is_none()
+        });
+        if read.is_err() {
+            // The first one counts.
+            let _ = ended.set(read);
+        }
+    };
+    std::thread::scope(|scope| {
+        let mut answers = answers.into_iter().enumerate();
+        let own = answers.next();
+        for (shard, answer) in answers {
+            let thread = std::thread::Builder::new().name("table-reader".into());
+            if let Err(error) = thread.spawn_scoped(scope, move || read(shard, answer)) {
+                let _ = ended.set(Err(Trouble::Passing(format!("the system gives no thread: {error}"))));
+            }
+        }
+        own.into_iter().for_each(|(shard, answer)| read(shard, answer));
+    });
+    ended.into_inner().unwrap_or(Ok(()))
+}
+
+fn distinct(keys: RecordBatch) -> OperatorResult<RecordBatch> {
+    if keys.num_rows() < 2 {
+        return Ok(keys);
+    }
+    let types: Vec<_> = keys.columns().iter().map(|column| column.data_type().clone()).collect();
+    let mut table = GroupTable::new(&types)?;
+    table.intern(keys.columns(), keys.num_rows(), &mut Vec::new())?;
+    Ok(RecordBatch::try_new(keys.schema(), table.key_columns(&table.ids())?)?)
+}
+
+/// The keys that each shard has to be asked for.
+fn by_shard(location: &Location, keys: &RecordBatch) -> Result<Vec<Option<RecordBatch>>, Trouble> {
+    let shards = location.shards.len();
+    if shards == 1 {
+        return Ok(vec![Some(keys.clone())]);
+    }
+    let groups = match location.max_parallelism.get() {
+        Some(groups) => *groups,
+        None => location.head(&mut *location.ask(0, &Wanted::default(), Question::Status)?)?.max_parallelism,
+    };
+    let mut hashes = Vec::new();
+    hash_columns(keys.columns(), keys.num_rows(), &mut hashes).map_err(unfit)?;
+    let targets: Vec<u32> =
+        hashes.iter().map(|hash| subtask_of(key_group(*hash, groups), shards, groups) as u32).collect();
+    Ok(keys.clone().partition(&targets, shards))
+}
+
+/// Gives each row as often as its count says, without that, until `each` has had enough: false.
+pub(super) fn repeated(
+    counted: &RecordBatch,
+    each: &mut dyn FnMut(RecordBatch) -> bool,
+) -> OperatorResult<bool> {
+    let width = counted.num_columns() - 1;
+    let counts = counted.column(width).as_primitive::<Int64Type>().values();
+    let columns: Vec<usize> = (0..width).collect();
+    if counts.iter().all(|count| *count == 1) {
+        return Ok(each(counted.project(&columns)?));
+    }
+    let mut rows =
+        (0u32..).zip(counts).flat_map(|(row, count)| std::iter::repeat_n(row, *count as usize)).peekable();
+    while rows.peek().is_some() {
+        // With the counts, since rows without columns have no number.
+        let taken = take_record_batch(
+            counted,
+            &UInt32Array::from(rows.by_ref().take(BATCH_ROWS).collect::<Vec<_>>()),
+        )?;
+        if !each(taken.project(&columns)?) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// A table that a lookup join asks.
+#[derive(Clone)]
+pub(crate) struct LookedUp {
+    pub(crate) reader: Reader,
+    /// Where the columns of the table's key are among those that the join asks by.
+    pub(crate) key: Vec<usize>,
+}
+
+impl LookupSource for LookedUp {
+    fn follow(&self, _context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
+        Err(OperatorError::fatal("a materialized table is looked up by its key"))
+    }
+
+    fn ask(&self, _keys: &[usize]) -> Option<(Box<dyn AskedTable>, Cache)> {
+        Some((Box::new(self.clone()), Cache::default()))
+    }
+}
+
+impl AskedTable for LookedUp {
+    fn rows(&mut self, keys: &RecordBatch) -> OperatorResult<Vec<RecordBatch>> {
+        self.reader.look_up(self.key.iter().map(|at| keys.column(*at).clone()).collect(), &|| true)
+    }
+}

@@ -1,0 +1,278 @@
+//! A row for each key, with how often it is there and in which epoch it was written. An epoch is the time between two barriers.
+//!
+//! Invariant: what was restored is of epoch 0, whatever the checkpoint says, since each attempt counts its own.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array};
+use arrow::compute::{take, take_record_batch};
+use arrow::datatypes::{Int32Type, Int64Type, SchemaRef};
+use streamkeeper_connectors::schema::{Field, TypeKind, to_arrow_schema};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::store::Parts;
+
+use crate::operators::join::row_store::{CapturedChunk, NO_ROW, RowStore};
+use crate::operators::join::{fingerprint, key_types, no_keys};
+use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
+use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
+
+const ROWS: &str = "table-rows";
+
+/// Counted from 1.
+pub(super) type Epoch = i32;
+
+/// Some columns, and how often each row is there.
+pub(super) fn counted(columns: &[Field]) -> Vec<Field> {
+    columns.iter().cloned().chain([Field::new("$count", TypeKind::BigInt.into())]).collect()
+}
+
+/// The counts of rows as they are kept, and their epochs: their last two columns.
+pub(super) fn marks(rows: &RecordBatch) -> (&Int64Array, &Int32Array) {
+    let epochs = rows.num_columns() - 1;
+    (rows.column(epochs - 1).as_primitive(), rows.column(epochs).as_primitive())
+}
+
+/// What a batch has done to keys that had not been written in this epoch.
+pub(super) struct Changed {
+    /// The rows that they had, as these were kept.
+    pub(super) replaced: RecordBatch,
+    /// The keys.
+    pub(super) keys: RecordBatch,
+}
+
+/// Takes batches of rows with [counts](counted). A row with a count of 0 is none.
+pub(super) struct Rows {
+    /// With count and epoch.
+    columns: Vec<Field>,
+    schema: SchemaRef,
+    key: Vec<usize>,
+    /// A count is added to the one that is there, instead of taking its place.
+    adds: bool,
+    table: GroupTable,
+    store: RowStore,
+    /// By key.
+    slots: Vec<u32>,
+    /// 0 while rows are restored.
+    pub(super) epoch: Epoch,
+    /// The sum of all counts.
+    pub(super) total: i64,
+    /// By the last batch.
+    pub(super) changed: Option<Changed>,
+}
+
+/// All rows as they were at a moment.
+pub(super) struct Snapshot {
+    in_memory: Vec<CapturedChunk>,
+    on_disk: Option<Parts<RecordBatch>>,
+}
+
+impl Snapshot {
+    /// Gives these columns of them.
+    pub(super) fn read(
+        self,
+        columns: &[usize],
+        each: &mut dyn FnMut(RecordBatch) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.in_memory.into_iter().try_for_each(|rows| each(rows.project(columns)?.into_batch()?))?;
+        self.on_disk.map_or(Ok(()), |parts| parts(&mut |rows| each(rows.project(columns)?)))
+    }
+}
+
+impl Keyed<Rows> {
+    /// The rows of these columns that a subtask has.
+    pub(super) fn restored(
+        columns: &[Field],
+        key: Vec<usize>,
+        adds: bool,
+        context: &OperatorContext,
+    ) -> OperatorResult<Self> {
+        let mut columns = counted(columns);
+        columns.push(Field::new("$epoch", TypeKind::Int.into()));
+        let schema = to_arrow_schema(&columns);
+        let (table, store, slots, width) = (no_keys(), RowStore::new(&schema), Vec::new(), columns.len() - 2);
+        let mut rows = Self::of(Rows {
+            columns,
+            schema,
+            key,
+            adds,
+            table,
+            store,
+            slots,
+            epoch: 0,
+            total: 0,
+            changed: None,
+        });
+        rows.open(context)?;
+        let mut total = (rows.held.state.table.len() as u64 + rows.held.on_disk().0) as i64;
+        if adds {
+            total = 0;
+            rows.snapshot_rows().read(&[width], &mut |counts| {
+                total += counts.column(0).as_primitive::<Int64Type>().values().iter().sum::<i64>();
+                Ok(())
+            })?;
+        }
+        (rows.held.state.epoch, rows.held.state.total) = (1, total);
+        Ok(rows)
+    }
+
+    /// A row for each of these keys, as it is kept; NULLs for one that has none.
+    pub(super) fn find(&mut self, keys: &[ArrayRef], count: usize) -> OperatorResult<RecordBatch> {
+        self.held.load(keys, count)?;
+        let (rows, mut ids) = (&self.held.state, Vec::new());
+        rows.table.lookup(keys, count, &mut ids)?;
+        let slot = |id: u32| if id == NO_GROUP { NO_ROW } else { rows.slots[id as usize] };
+        rows.gather(&ids.into_iter().map(slot).collect::<Vec<_>>())
+    }
+
+    /// All rows, at little cost.
+    pub(super) fn snapshot_rows(&self) -> Snapshot {
+        Snapshot { in_memory: self.held.state.store.capture(None), on_disk: self.held.disk_rows() }
+    }
+
+    /// What they take, in memory and on disk.
+    pub(super) fn bytes(&self) -> u64 {
+        self.held.state.bytes(0) as u64 + self.held.on_disk().1
+    }
+}
+
+impl Rows {
+    fn intern(&mut self, rows: &RecordBatch) -> OperatorResult<Vec<u32>> {
+        let mut ids = Vec::new();
+        self.table.intern(&key_columns(rows, &self.key)?, rows.num_rows(), &mut ids)?;
+        self.slots.resize(self.table.capacity().max(self.slots.len()), NO_ROW);
+        Ok(ids)
+    }
+
+    fn gather(&self, slots: &[u32]) -> OperatorResult<RecordBatch> {
+        Ok(RecordBatch::try_new(self.schema.clone(), self.store.gather(slots)?)?)
+    }
+
+    /// Rows with their counts, as they are kept from now on.
+    fn of_epoch(&self, mut columns: Vec<ArrayRef>) -> OperatorResult<RecordBatch> {
+        columns.push(Arc::new(Int32Array::from_value(self.epoch, columns[0].len())));
+        Ok(RecordBatch::try_new(self.schema.clone(), columns)?)
+    }
+
+    /// Of each key of a batch its id, its last row, and what its count becomes or grows by.
+    fn last_rows(&self, ids: &[u32], counts: &[i64]) -> Vec<(u32, u32, i64)> {
+        let mut places =
+            hashbrown::HashMap::with_capacity_and_hasher(ids.len(), foldhash::fast::RandomState::default());
+        let mut keys: Vec<(u32, u32, i64)> = Vec::with_capacity(ids.len());
+        for ((row, id), count) in (0..).zip(ids).zip(counts) {
+            let at = *places.entry(*id).or_insert_with(|| {
+                keys.push((*id, row, 0));
+                keys.len() - 1
+            });
+            keys[at] = (*id, row, if self.adds { keys[at].2 + count } else { *count });
+        }
+        keys
+    }
+}
+
+impl ByKey for Rows {
+    fn states(&self) -> OperatorResult<Vec<Declared>> {
+        let (fingerprint, keys) = (fingerprint(&self.columns, &self.key), self.key.clone());
+        Ok(vec![Declared { name: ROWS, fingerprint, keys, schema: self.schema.clone(), layout: None }])
+    }
+
+    fn clear(&mut self) -> OperatorResult<()> {
+        self.table = GroupTable::new(&key_types(&self.columns, &self.key))?;
+        (self.store, self.slots) = (RowStore::new(&self.schema), Vec::new());
+        Ok(())
+    }
+
+    fn table(&self) -> &GroupTable {
+        &self.table
+    }
+
+    fn table_mut(&mut self) -> &mut GroupTable {
+        &mut self.table
+    }
+
+    fn key_columns(&self, _input: usize) -> &[usize] {
+        &self.key
+    }
+
+    fn bytes(&self, more: usize) -> usize {
+        self.table.bytes(more)
+            + vector_bytes(&self.slots, self.table.capacity_with(more))
+            + self.store.bytes()
+    }
+
+    fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
+        owners.extend(0..ids.len() as u32);
+        self.store.gather(&ids.iter().map(|id| self.slots[*id as usize]).collect::<Vec<_>>())
+    }
+
+    fn captured(&self, _state: usize) -> Option<Vec<CapturedChunk>> {
+        Some(self.store.capture(None))
+    }
+
+    fn add(&mut self, _state: usize, mut rows: RecordBatch) -> OperatorResult<()> {
+        if self.epoch == 0 {
+            rows = self.of_epoch(rows.columns()[..rows.num_columns() - 1].to_vec())?;
+        }
+        let ids = self.intern(&rows)?;
+        ids.into_iter().zip(self.store.add(rows)?).for_each(|(id, slot)| self.slots[id as usize] = slot);
+        Ok(())
+    }
+
+    fn forget(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.store.remove(std::mem::replace(&mut self.slots[*id as usize], NO_ROW));
+            self.table.remove(*id);
+        }
+    }
+
+    fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
+        keys.apply(&mut self.slots);
+        self.store.keep(self.slots.iter_mut()).map(drop)
+    }
+
+    fn on_batch(
+        &mut self,
+        _input: usize,
+        batch: RecordBatch,
+        used: &mut Used,
+        _out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let (width, ids) = (self.columns.len() - 2, self.intern(&batch)?);
+        used.touch(0, &ids);
+        let keys = self.last_rows(&ids, batch.column(width).as_primitive::<Int64Type>().values());
+        let old: Vec<u32> = keys.iter().map(|(id, ..)| self.slots[*id as usize]).collect();
+        let (counts, epochs) = (self.store.column(width, &old)?, self.store.column(width + 1, &old)?);
+        let (counts, epochs) = (counts.as_primitive::<Int64Type>(), epochs.as_primitive::<Int32Type>());
+        let (mut replaced, mut first, mut new) = (Vec::new(), Vec::new(), Vec::new());
+        for (at, (id, row, count)) in keys.iter().enumerate() {
+            let is_there = old[at] != NO_ROW;
+            let before = if is_there { counts.value(at) } else { 0 };
+            let count = if self.adds { before + count } else { *count };
+            self.total += count - before;
+            if !is_there || epochs.value(at) < self.epoch {
+                first.push(*row);
+                replaced.extend(is_there.then_some(old[at]));
+            }
+            new.extend((count != 0).then_some((*id, *row, count)));
+        }
+        let first = take_record_batch(&batch.project(&self.key)?, &UInt32Array::from(first))?;
+        self.changed = Some(Changed { replaced: self.gather(&replaced)?, keys: first });
+        for ((id, ..), slot) in keys.iter().zip(old).filter(|(_, slot)| *slot != NO_ROW) {
+            self.store.remove(slot);
+            self.slots[*id as usize] = NO_ROW;
+        }
+        // Copied also where all rows stay: the batch may be a slice of a much larger one.
+        let taken = UInt32Array::from_iter_values(new.iter().map(|(_, row, _)| *row));
+        let columns = batch.columns()[..width].iter().map(|column| take(column, &taken, None));
+        let mut columns = columns.collect::<Result<Vec<_>, _>>()?;
+        columns.push(Arc::new(Int64Array::from_iter_values(new.iter().map(|(.., count)| *count))));
+        let slots = self.store.add(self.of_epoch(columns)?)?;
+        new.iter().zip(slots).for_each(|((id, ..), slot)| self.slots[*id as usize] = slot);
+        keys.iter()
+            .filter(|(id, ..)| self.slots[*id as usize] == NO_ROW)
+            .for_each(|(id, ..)| self.table.remove(*id));
+        Ok(())
+    }
+}

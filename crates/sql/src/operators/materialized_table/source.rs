@@ -1,0 +1,202 @@
+//! A materialized table as a source of one subtask. Threads of its own wait for the shards, so that the task never does.
+//!
+//! Invariant: there is no position to go on from. Who follows a table reads all of it again after each break, and [`follow`](super::follow) finds out what
+//! has changed; one moment of it cannot be had a second time.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::time::Duration;
+
+use arrow::array::{ArrayRef, RecordBatch};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_dataflow::notice::{self, Notices};
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::queryable::{Piece, Trouble, directory};
+use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::follow::{BEGIN, WHOLE, mark};
+use super::reader::{Reader, read_all};
+use crate::physical::one_split;
+
+/// Batches that wait for the task.
+const WAITING: usize = 4;
+
+/// Before a table that is away is looked for again.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The task is woken; this is for nothing but safety.
+const LOOK_MS: Timestamp = 1_000;
+
+/// What is read of a table.
+#[derive(Debug, Clone)]
+pub(crate) enum Reads {
+    /// Its rows at one moment.
+    All,
+    /// Those of some keys.
+    Keys(Vec<ArrayRef>),
+    /// Its rows with their counts, which have this schema, and what becomes of them.
+    Changes(SchemaRef),
+}
+
+/// See the module.
+#[derive(Debug, Clone)]
+pub(crate) struct TableSource {
+    pub(crate) reader: Reader,
+    pub(crate) reads: Reads,
+}
+
+impl Source<RecordBatch> for TableSource {
+    fn enumerator(
+        &self,
+        _parallelism: usize,
+        restored: Option<&[u8]>,
+    ) -> OperatorResult<Box<dyn SplitEnumerator>> {
+        Ok(one_split("table", restored))
+    }
+
+    fn reader(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<RecordBatch>>> {
+        Ok(Box::new(TableReader { source: self.clone(), task: context.waker.clone(), reading: None }))
+    }
+
+    fn is_bounded(&self) -> bool {
+        !matches!(self.reads, Reads::Changes(_))
+    }
+}
+
+/// Rows, or their end.
+type Message = OperatorResult<Option<RecordBatch>>;
+
+/// The end of the threads that read.
+struct Feed {
+    to: SyncSender<Message>,
+    task: Arc<Signal>,
+    is_over: Arc<AtomicBool>,
+}
+
+impl Feed {
+    fn goes_on(&self) -> bool {
+        !self.is_over.load(Ordering::Relaxed)
+    }
+
+    /// False: nobody takes any more.
+    fn give(&self, message: Message) -> bool {
+        let is_taken = self.to.send(message).is_ok();
+        self.task.notify();
+        is_taken
+    }
+
+    fn run(&self, TableSource { reader, reads }: TableSource) {
+        let (goes_on, give) = (|| self.goes_on(), |rows| self.give(Ok(Some(rows))));
+        let ended = match reads {
+            Reads::All => reader.scan(&goes_on, &give),
+            Reads::Keys(keys) => reader.look_up(keys, &goes_on).map(|found| _ = found.into_iter().all(give)),
+            Reads::Changes(schema) => self.follow(&reader, &schema),
+        };
+        self.give(ended.map(|()| None));
+    }
+
+    fn follow(&self, reader: &Reader, schema: &SchemaRef) -> OperatorResult<()> {
+        let (begin, whole) = (mark(schema, BEGIN)?, mark(schema, WHOLE)?);
+        while self.goes_on() {
+            let (location, answers) = match reader.follow(&|| self.goes_on()) {
+                Ok(found) => found,
+                Err(trouble @ Trouble::Unfit(_)) => return Err(reader.failure(&trouble)),
+                Err(trouble) => {
+                    if self.goes_on() {
+                        notice::warn(format_args!("{}. The job waits for it", reader.failure(&trouble)));
+                    }
+                    std::thread::sleep(PAUSE);
+                    continue;
+                }
+            };
+            let has_all: Vec<AtomicBool> = answers.iter().map(|_| AtomicBool::new(false)).collect();
+            let missing = AtomicUsize::new(answers.len());
+            self.give(Ok(Some(begin.clone())));
+            let followed = read_all(answers, &|shard, piece| match piece {
+                Piece::Rows(rows) => Ok(self.give(Ok(Some(rows)))),
+                Piece::Whole => {
+                    if !has_all[shard].swap(true, Ordering::Relaxed)
+                        && missing.fetch_sub(1, Ordering::AcqRel) == 1
+                    {
+                        self.give(Ok(Some(whole.clone())));
+                    }
+                    // A TaskManager that is cut off from its leader would go on answering.
+                    Ok(self.goes_on() && Arc::ptr_eq(&directory()?.find(reader.name(), false)?, &location))
+                }
+            });
+            if let Err(trouble) = followed {
+                tracing::info!("{}; it is read again", reader.failure(&trouble));
+            }
+        }
+        Ok(())
+    }
+}
+
+struct Reading {
+    /// With a payload once rows of one moment were given.
+    split: Split,
+    from: Receiver<Message>,
+    is_over: Arc<AtomicBool>,
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        self.is_over.store(true, Ordering::Relaxed);
+    }
+}
+
+struct TableReader {
+    source: TableSource,
+    task: Arc<Signal>,
+    reading: Option<Reading>,
+}
+
+impl SourceReader<RecordBatch> for TableReader {
+    fn add_split(&mut self, split: Split) -> OperatorResult<()> {
+        if !split.payload.is_empty() {
+            return Err(OperatorError::fatal(format!(
+                "materialized table `{}` was being read as it was at one moment, which is gone: begin the job anew",
+                self.source.reader.name()
+            )));
+        }
+        let ((to, from), is_over) = (sync_channel(WAITING), Arc::<AtomicBool>::default());
+        let feed = Feed { to, task: self.task.clone(), is_over: is_over.clone() };
+        let (source, notices) = (self.source.clone(), Notices::current());
+        let read = move || {
+            notices.enter();
+            feed.run(source);
+        };
+        let thread = std::thread::Builder::new().name("table-reader".into()).spawn(read);
+        thread.map_err(|error| OperatorError::io("a thread that reads the table", &error))?;
+        self.reading = Some(Reading { split, from, is_over });
+        Ok(())
+    }
+
+    fn poll(&mut self, now_ms: Timestamp) -> OperatorResult<Poll<RecordBatch>> {
+        let Some(reading) = &mut self.reading else { return Ok(Poll::NeedSplit) };
+        let split = reading.split.id.clone();
+        match reading.from.try_recv() {
+            Ok(Ok(Some(batch))) => {
+                reading.split.payload.resize(usize::from(self.source.is_bounded()), 1);
+                Ok(Poll::Batch { split, batch })
+            }
+            Ok(Ok(None)) => {
+                self.reading = None;
+                Ok(Poll::SplitEnd(split))
+            }
+            Ok(Err(error)) => Err(error),
+            Err(TryRecvError::Empty) => Ok(Poll::WaitUntil(now_ms + LOOK_MS)),
+            Err(TryRecvError::Disconnected) => {
+                Err(OperatorError::recoverable("the thread that reads the table has panicked"))
+            }
+        }
+    }
+
+    fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
+        Ok(self.reading.iter().map(|reading| reading.split.clone()).collect())
+    }
+}

@@ -1,0 +1,172 @@
+//! Materialized tables in a job's graph: as its sink, as a source, and in a lookup join.
+
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, UInt32Array};
+use arrow::compute::{concat, take};
+use streamkeeper_dataflow::checkpoint::inherit::Meaning;
+use streamkeeper_dataflow::graph::OperatorNode;
+use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::queryable::TableName;
+
+use super::digest::{digest, fields_text};
+use super::pushed::Listed;
+use super::stream::{BatchNode, Hash, Head, Stream};
+use super::{Builder, descriptor, fingerprint, meaning};
+use crate::catalog::materialized::{KEY, key_positions};
+use crate::error::{ErrorKind, SqlError};
+use crate::operators::materialized_table::{Follow, Keep, LookedUp, Reader, Reads, Shape, TableSource};
+use crate::plan::versions::row_key;
+use crate::plan::{Plan, Table, changelog};
+
+/// With more keys all rows are read.
+const MOST_KEYS: usize = 1 << 16;
+
+fn shape(table: &Table) -> Shape {
+    let key = match table.options.get(KEY) {
+        Some(key) if table.primary_key.is_empty() => {
+            key_positions(key, table.physical.len()).unwrap_or_default()
+        }
+        _ => descriptor(table, std::path::Path::new("")).primary_key,
+    };
+    Shape { columns: table.physical.clone(), key }
+}
+
+fn reader(table: &Table, shape: &Shape, columns: &[usize]) -> Reader {
+    Reader::new(TableName { database: table.path[1].clone(), name: table.path[2].clone() }, shape, columns)
+}
+
+/// What a table needs of the changes of its query.
+pub(super) struct Needs {
+    /// The old rows of updates: a new one may have another key.
+    pub(super) old_rows: bool,
+    /// Several rows may have its key, and the changes of a key may overtake one another on their ways.
+    pub(super) one_row_a_key: bool,
+}
+
+pub(super) fn needs(table: &Table, plan: &Plan) -> Needs {
+    let (key, own) = (shape(table).key, row_key(plan));
+    let is_within = own.as_ref().is_some_and(|own| own.iter().all(|at| key.contains(at)));
+    Needs {
+        old_rows: key.is_empty()
+            || !is_within
+            || own.is_some_and(|own| !key.iter().all(|at| own.contains(at))),
+        one_row_a_key: !table.primary_key.is_empty() && !is_within && changelog::is_changelog(plan),
+    }
+}
+
+/// All keys that rows can have whose columns have one of the listed values; `None`: any.
+fn keys(shape: &Shape, listed: &[Listed]) -> Option<Vec<ArrayRef>> {
+    let of =
+        |column: &usize| listed.iter().find(|listed| listed.column == *column).map(|listed| &listed.values);
+    let lists: Vec<_> = shape.key.iter().map(of).collect::<Option<_>>()?;
+    let count = lists
+        .iter()
+        .try_fold(1, |count: usize, values| Some(count * values.len()).filter(|count| *count <= MOST_KEYS))?;
+    let mut run = count;
+    let column = |values: &Vec<ArrayRef>| {
+        let all = concat(&values.iter().map(AsRef::as_ref).collect::<Vec<&dyn Array>>()).ok()?;
+        run /= values.len();
+        take(
+            &all,
+            &UInt32Array::from_iter_values((0..count).map(|key| (key / run % values.len()) as u32)),
+            None,
+        )
+        .ok()
+    };
+    lists.into_iter().map(column).collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
+}
+
+impl Builder<'_> {
+    /// An operator whose state is these rows of a table, whatever query they come from or go to.
+    fn of_rows<O: Operator<arrow::array::RecordBatch, arrow::array::RecordBatch> + 'static>(
+        &mut self,
+        kind: &str,
+        table: &Table,
+        shape: &Shape,
+        make: impl Fn() -> O + Send + Sync + 'static,
+    ) -> BatchNode {
+        let rows = format!("{} {} {:?}", table.name(), fields_text(&shape.columns), shape.key);
+        let (uid, what) = (self.uid(kind, &rows, &[]), format!("{kind}(table=[{}])", table.name()));
+        self.graph.descriptions.insert(uid.clone(), what.clone());
+        self.graph.meanings.insert(
+            uid.clone(),
+            Meaning { ids: vec![fingerprint(&format!("{kind}\n{rows}"))], what, ..Meaning::default() },
+        );
+        OperatorNode::new(uid, format!("{}[{kind}]", table.path[2]), Arc::new(move || Box::new(make())))
+    }
+
+    /// Ends a stream in the table. `is_by_key`: its rows are in the subtasks of their keys already.
+    pub(super) fn keep_rows(&mut self, table: &Table, stream: Stream, is_by_key: bool) {
+        let (shape, kept) = (shape(table), shape(table));
+        let node = self.of_rows("MaterializedTable", table, &shape, move || Keep::new(kept.clone()));
+        let stream = if is_by_key {
+            self.chain(stream, node)
+        } else {
+            self.connect(vec![(stream, Hash(shape.kept_by()))], node)
+        };
+        self.close(stream);
+        self.graph.stays = true;
+    }
+
+    /// Reads these columns of a table.
+    pub(super) fn read_rows(&mut self, plan: &Plan, table: &Table, columns: &[usize]) -> Stream {
+        let (shape, listed) = (shape(table), std::mem::take(&mut self.listed));
+        let mut read = columns.to_vec();
+        if table.is_changelog() {
+            read.extend(shape.kept_by().into_iter().filter(|key| !columns.contains(key)));
+            self.merging.endless = true;
+            self.endless.insert(super::table_text(table));
+        }
+        let fields: Vec<_> = read.iter().map(|at| shape.columns[*at].clone()).collect();
+        let reads = match table.is_changelog() {
+            true => Reads::Changes(Follow::input(&fields)),
+            false => keys(&shape, &listed).map_or(Reads::All, Reads::Keys),
+        };
+        let uid = self.uid("Source", &digest(plan), &[]);
+        self.graph.meanings.insert(uid.clone(), meaning::of_source(table));
+        self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
+        let name = format!(
+            "{}[{}]",
+            table.path[2],
+            if matches!(reads, Reads::Keys(_)) { "Lookup" } else { "Source" }
+        );
+        let source = Arc::new(TableSource { reader: reader(table, &shape, &read), reads });
+        let stream = Stream {
+            head: Head::Source { name, uid: uid.clone(), source, watermarks: None },
+            rest: vec![],
+            parallelism: 1,
+            uid,
+        };
+        if !table.is_changelog() {
+            return stream;
+        }
+        let key = shape.kept_by().iter().filter_map(|key| read.iter().position(|at| at == key)).collect();
+        let (followed, given) = (Shape { columns: fields, key }, columns.len());
+        let Shape { columns, key } = followed.clone();
+        let node = self
+            .of_rows("Changes", table, &followed, move || Follow::new(columns.clone(), key.clone(), given));
+        self.chain(stream, node)
+    }
+}
+
+/// A table of which a lookup join reads `columns`, and asks `by` those at some places among them.
+pub(super) fn looked_up(
+    table: &Table,
+    columns: &[usize],
+    by: Option<&[usize]>,
+) -> Result<LookedUp, SqlError> {
+    let shape = shape(table);
+    let place = |key: &usize| by?.iter().position(|at| columns[*at] == *key);
+    match shape.key.iter().map(place).collect::<Option<Vec<_>>>().filter(|key| !key.is_empty()) {
+        Some(key) => Ok(LookedUp { reader: reader(table, &shape, columns), key }),
+        None => Err(SqlError::new(
+            ErrorKind::Unsupported,
+            format!(
+                "Materialized table '{}' is looked up by its primary key: compare each column of it with a value of the same type, or join without \
+                 FOR SYSTEM_TIME AS OF",
+                table.name()
+            ),
+        )),
+    }
+}

@@ -1,0 +1,390 @@
+//! The statements of materialized tables.
+//!
+//! They change the catalog and say what is to become of the table's job ([`TableJob`]); the cluster does both together. The job's own statement is the
+//! table's definition, which its processes plan.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::AsArray;
+use arrow::datatypes::Int64Type;
+use sqlparser::ast::{Expr, ObjectName, Query, Spanned};
+use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
+
+use super::table_as::insert_of;
+use super::{PlannedJob, Result, Session, StatementResult, tables};
+use crate::binder::Binder;
+use crate::binder::scope::Scope;
+use crate::catalog::materialized::{DIRECTORY, KEY, key_positions};
+use crate::catalog::{Catalog, CatalogObject, CatalogTable, DatabasePath, Materialized, ObjectPath};
+use crate::config::{Config, RUNTIME_MODE};
+use crate::error::{ErrorKind, SqlError};
+use crate::expr::{EvalContext, ScalarExpr};
+use crate::parser::{
+    AlterMaterializedTable, CreateMaterializedTable, CreateTable, Statement, parse_statement,
+};
+use crate::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
+use crate::plan::versions::row_key;
+
+/// Readers see checkpoints. Between two, a table keeps the rows that it has replaced, so they are never further apart than the second of these.
+const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+/// What a session does with CREATE MATERIALIZED TABLE.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Materializing {
+    /// It has no cluster that would keep the table.
+    #[default]
+    Refused,
+    /// It changes the catalog, and has a [`TableJob`] for the cluster.
+    Kept,
+    /// It gives the job.
+    Planned,
+}
+
+/// What is to become of a table's job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wish {
+    /// It begins from nothing, with the session's settings.
+    Create,
+    /// The same with those that it has.
+    Refresh,
+    /// It reads no more.
+    Suspend,
+    /// It goes on.
+    Resume,
+}
+
+/// The job of a materialized table, as a statement wants it.
+#[derive(Debug, Clone)]
+pub struct TableJob {
+    /// What is wanted.
+    pub wish: Wish,
+    /// Its name.
+    pub name: String,
+    /// What it is planned from; none: what it was planned from before.
+    pub statements: Vec<String>,
+    /// The session's.
+    pub config: Config,
+    /// Settings that hold whatever others it has.
+    pub settings: BTreeMap<String, String>,
+    /// What its relative paths are relative to.
+    pub directory: PathBuf,
+}
+
+/// The options with which a table is read.
+pub(super) fn scan_hints(
+    path: &ObjectPath,
+    hints: &BTreeMap<String, String>,
+    follows: bool,
+) -> Result<BTreeMap<String, String>> {
+    if let Some((key, value)) =
+        hints.iter().find(|(key, value)| *key != SCAN_MODE || ![SNAPSHOT, CHANGES].contains(&value.as_str()))
+    {
+        let message = format!(
+            "'{key}' = '{value}' is no option of materialized table `{path}`: '{SCAN_MODE}' is '{SNAPSHOT}' or '{CHANGES}'"
+        );
+        return Err(SqlError::new(ErrorKind::Configuration, message));
+    }
+    let mode = hints.get(SCAN_MODE).map_or(if follows { CHANGES } else { SNAPSHOT }, String::as_str);
+    Ok(BTreeMap::from([(SCAN_MODE.to_owned(), mode.to_owned())]))
+}
+
+/// The table of a statement that has all its columns.
+pub(super) fn table_of(
+    catalog: &Catalog,
+    create: &CreateMaterializedTable,
+    database: DatabasePath,
+    ctx: &EvalContext,
+) -> Result<CatalogTable> {
+    let span = create.table.name.span();
+    let refused = |message: &str| Err(SqlError::validation(message, span));
+    if create.refresh_mode.as_deref() == Some("FULL") {
+        return Err(SqlError::unsupported(
+            "REFRESH_MODE = FULL (ALTER MATERIALIZED TABLE … REFRESH computes a table anew)",
+            span,
+        ));
+    }
+    if create.table.watermark.is_some() {
+        return refused("a materialized table has no WATERMARK: its rows are read in no order of time");
+    }
+    if let Some((key, _)) = create.table.options.iter().find(|(key, _)| key != KEY && key != DIRECTORY) {
+        return refused(&format!(
+            "'{key}' is no option of a materialized table: its job keeps the rows. CREATE TABLE … WITH (…) AS SELECT … writes them elsewhere"
+        ));
+    }
+    let Some(query) = create.table.as_query.clone() else {
+        return refused("a materialized table has a query");
+    };
+    let materialized = Some(Materialized { query, freshness: create.freshness.clone(), database });
+    let table = CatalogTable { materialized, ..tables::table_of(catalog, &create.table, ctx)? };
+    let kept = table.columns.iter().filter(|column| column.is_persisted()).count();
+    match table.option(KEY).filter(|key| key_positions(key, kept).is_none()) {
+        Some(key) => refused(&format!(
+            "'{KEY}' = '{key}' are no numbers of its columns; declare a PRIMARY KEY instead"
+        )),
+        None => Ok(table),
+    }
+}
+
+impl Session {
+    /// Says what becomes of CREATE MATERIALIZED TABLE from now on.
+    pub fn set_materializing(&mut self, how: Materializing) {
+        self.materializing = how;
+    }
+
+    /// What is wanted of the jobs of materialized tables since the definitions were last [forgotten](Session::forget_definitions), by database and name.
+    pub fn table_jobs(&self) -> &BTreeMap<(String, String), TableJob> {
+        &self.table_jobs
+    }
+
+    /// The same for who sees to them by himself.
+    pub fn take_table_jobs(&mut self) -> BTreeMap<(String, String), TableJob> {
+        std::mem::take(&mut self.table_jobs)
+    }
+
+    /// Lets queries read materialized tables only, or all again.
+    pub fn confine(&mut self, is_confined: bool) {
+        self.is_confined = is_confined;
+    }
+
+    pub(super) fn create_materialized(
+        &mut self,
+        create: &CreateMaterializedTable,
+    ) -> Result<StatementResult> {
+        let name = &create.table.name.0;
+        if self.materializing == Materializing::Refused {
+            let message = "a materialized table is kept by a cluster: start one with `streamkeeper standalone`, and give it the statement with \
+                           `streamkeeper sql -m localhost:8081`";
+            return Err(SqlError::validation(message, name.span()));
+        }
+        let path = self.catalog.place_for_materialized(name)?;
+        let (table, job) = self.table_and_job(&path, create, self.catalog.current().clone())?;
+        if self.materializing == Materializing::Planned {
+            return Ok(StatementResult::Job(Box::new(job)));
+        }
+        if self.catalog.is_materialized(&path) {
+            let is_same =
+                |known: &CatalogObject| known.show_create(&path, false) == table.show_create(&path, false);
+            // A script may run again.
+            if self.catalog.object(&path).is_some_and(is_same) {
+                return Ok(StatementResult::Ok("OK".to_owned()));
+            }
+            if !create.or_alter {
+                let message = format!(
+                    "the materialized table `{path}` already exists; CREATE OR ALTER computes it anew"
+                );
+                return Err(SqlError::catalog(message).at(name.span()));
+            }
+        }
+        self.keep(name, table, job, Wish::Create)
+    }
+
+    pub(super) fn alter_materialized(
+        &mut self,
+        name: &ObjectName,
+        operation: &AlterMaterializedTable,
+    ) -> Result<StatementResult> {
+        let (path, table, how) = self.catalog.materialized(name)?;
+        let Statement::CreateMaterializedTable(mut create) =
+            parse_statement(&table.show_create(&path, false))?.node
+        else {
+            return Err(SqlError::catalog(format!("the definition of `{path}` cannot be read")));
+        };
+        let (wish, options) = match operation {
+            AlterMaterializedTable::As(query) => {
+                create.table = CreateTable {
+                    columns: Vec::new(),
+                    options: Vec::new(),
+                    as_query: Some(query.clone()),
+                    ..create.table
+                };
+                // Places in the text that was kept are none in the user's.
+                create.table.name.0 = name.clone();
+                let (table, job) = self.table_and_job(&path, &create, self.catalog.current().clone())?;
+                return self.keep(name, table, job, Wish::Create);
+            }
+            AlterMaterializedTable::Refresh(partition) if !partition.is_empty() => {
+                return Err(SqlError::unsupported(
+                    "REFRESH PARTITION (without it, all is computed anew)",
+                    name.span(),
+                ));
+            }
+            AlterMaterializedTable::Refresh(_) => (Wish::Refresh, &[][..]),
+            AlterMaterializedTable::Suspend => (Wish::Suspend, &[][..]),
+            AlterMaterializedTable::Resume(options) => (Wish::Resume, &options[..]),
+        };
+        let key = (path.database.clone(), path.object.clone());
+        if self.table_jobs.contains_key(&key) {
+            let message = format!(
+                "this script has changed `{path}` already, and its changes are made at once: do this in another one"
+            );
+            return Err(SqlError::validation(message, name.span()));
+        }
+        let mut wanted = self.wanted(&path, &table, wish)?;
+        for (key, value) in options {
+            let key = if key == "sink.parallelism" { "parallelism.default" } else { key };
+            let warning = wanted
+                .config
+                .set(key, value)
+                .map_err(|reason| SqlError::new(ErrorKind::Configuration, reason))?;
+            self.warnings.extend(warning);
+            wanted.settings.insert(key.to_owned(), value.clone());
+        }
+        // As in Flink, the tables that it reads count as they are now.
+        match (wish != Wish::Suspend).then(|| self.table_and_job(&path, &create, how.database)) {
+            Some(Ok((table, job))) => wanted.statements = statements(&path, &table, job),
+            Some(Err(error)) => self.warnings.push(format!(
+                "the job of `{path}` keeps the tables and functions that it had: {}",
+                error.message
+            )),
+            None => {}
+        }
+        self.table_jobs.insert(key, wanted);
+        Ok(StatementResult::Ok("OK".to_owned()))
+    }
+
+    /// Puts a table into the catalog, with the wish for its job.
+    fn keep(
+        &mut self,
+        name: &ObjectName,
+        table: CatalogTable,
+        job: PlannedJob,
+        wish: Wish,
+    ) -> Result<StatementResult> {
+        let path = self.catalog.path(name)?;
+        if !job.graph.vertices.iter().any(|vertex| vertex.unbounded) {
+            super::found(&self.found).notes.push(format!(
+                "All that `{}` reads ends, so it is read once: ALTER MATERIALIZED TABLE … REFRESH reads it again. A directory is followed with 'source.monitor-interval'",
+                path.object
+            ));
+        }
+        let wanted =
+            TableJob { statements: statements(&path, &table, job), ..self.wanted(&path, &table, wish)? };
+        self.catalog.put_materialized(name, table)?;
+        self.table_jobs.insert((path.database, path.object), wanted);
+        Ok(StatementResult::Ok("OK".to_owned()))
+    }
+
+    fn wanted(&self, path: &ObjectPath, table: &CatalogTable, wish: Wish) -> Result<TableJob> {
+        let freshness = table.materialized.as_ref().and_then(|how| how.freshness.as_ref());
+        let interval = freshness
+            .map(|freshness| self.freshness(freshness))
+            .transpose()?
+            .unwrap_or(INTERVAL.0)
+            .min(INTERVAL.1);
+        let settings = [
+            (CHECKPOINT_INTERVAL, format!("{} ms", interval.as_millis())),
+            // Only DROP takes the rows away.
+            (
+                "execution.checkpointing.externalized-checkpoint-retention",
+                "RETAIN_ON_CANCELLATION".to_owned(),
+            ),
+            (RUNTIME_MODE, "streaming".to_owned()),
+        ];
+        Ok(TableJob {
+            wish,
+            name: format!("materialized table {}.{}", path.database, path.object),
+            statements: Vec::new(),
+            config: self.config.clone(),
+            settings: settings.map(|(key, value)| (key.to_owned(), value)).into(),
+            directory: table.option(DIRECTORY).map_or_else(|| self.base_dir.clone(), PathBuf::from),
+        })
+    }
+
+    fn freshness(&self, interval: &Expr) -> Result<Duration> {
+        let ctx = self.context();
+        let ms = match Binder::new(&self.names(&ctx), &ctx).scalar(interval, &Scope::default())? {
+            ScalarExpr::Literal { value, data_type } if data_type.kind == TypeKind::IntervalDayTime => {
+                value.as_primitive::<Int64Type>().value(0)
+            }
+            _ => 0,
+        };
+        let wrong = || {
+            SqlError::validation(
+                "FRESHNESS is a positive interval of seconds, minutes, hours or days",
+                interval.span(),
+            )
+        };
+        u64::try_from(ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis).ok_or_else(wrong)
+    }
+
+    /// The table that a statement makes, and its job: planned as a stream, in this database and in the table's own directory.
+    fn table_and_job(
+        &mut self,
+        path: &ObjectPath,
+        create: &CreateMaterializedTable,
+        database: DatabasePath,
+    ) -> Result<(CatalogTable, PlannedJob)> {
+        let (config, base_dir, current) =
+            (self.config.clone(), self.base_dir.clone(), self.catalog.enter(database));
+        self.config.reset(Some(RUNTIME_MODE));
+        if let Some((_, directory)) = create.table.options.iter().find(|(key, _)| key == DIRECTORY) {
+            self.base_dir = base_dir.join(directory);
+        }
+        let planned = self.table_and_job_here(path, create);
+        (self.config, self.base_dir) = (config, base_dir);
+        self.catalog.enter(current);
+        planned
+    }
+
+    fn table_and_job_here(
+        &mut self,
+        path: &ObjectPath,
+        create: &CreateMaterializedTable,
+    ) -> Result<(CatalogTable, PlannedJob)> {
+        let name = &create.table.name.0;
+        let query: &Query = create
+            .table
+            .as_query
+            .as_deref()
+            .ok_or_else(|| SqlError::validation("a materialized table has a query", name.span()))?;
+        let ctx = self.context();
+        let names = self.names_for_writing(&ctx);
+        let plan = Binder::new(&names, &ctx).query(query)?;
+        if super::found(&self.found).lookups.contains(path) {
+            return Err(SqlError::validation(
+                format!("the query of `{path}` reads that table itself"),
+                name.span(),
+            ));
+        }
+        let mut declared = CreateTable {
+            as_query: create.table.as_query.clone(),
+            ..create.table.with_columns_of(&plan, query.span())?
+        };
+        let is_complete = plan
+            .schema
+            .iter()
+            .all(|column| create.table.columns.iter().any(|of| of.name.value == column.name));
+        if is_complete {
+            declared.columns.clone_from(&create.table.columns);
+        }
+        declared.options.retain(|(key, _)| key != DIRECTORY);
+        declared.options.push((DIRECTORY.to_owned(), self.base_dir.display().to_string()));
+        let mut table = table_of(
+            &self.catalog,
+            &CreateMaterializedTable { table: declared, ..create.clone() },
+            self.catalog.current().clone(),
+            &ctx,
+        )?;
+        let sink = |table: &CatalogTable| {
+            let resolved = tables::resolve(path, &table.for_readers(), &BTreeMap::new(), &ctx)?;
+            Binder::new(&names, &ctx).insert_into(Arc::new(resolved), &insert_of(name, query, &plan))
+        };
+        // A definition that was kept has its key, or has none, whatever a later planner would find.
+        if table.primary_key.is_none() && !is_complete {
+            let key = row_key(&self.optimized(sink(&table)?.plan)).unwrap_or_default();
+            let key: Vec<String> = key.iter().map(|at| (at + 1).to_string()).collect();
+            table.options.retain(|(option, _)| option != KEY);
+            table.options.extend((!key.is_empty()).then(|| (KEY.to_owned(), key.join(","))));
+        }
+        let sink = sink(&table)?;
+        Ok((table, self.job(vec![sink], &path.object)?.0))
+    }
+}
+
+fn statements(path: &ObjectPath, table: &CatalogTable, job: PlannedJob) -> Vec<String> {
+    job.definitions.into_iter().chain([table.show_create(path, false)]).collect()
+}

@@ -1,0 +1,142 @@
+//! SELECT and EXPLAIN ANALYZE: jobs whose rows go to whoever asks, or to nobody.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sqlparser::ast::{Query, Spanned};
+use streamkeeper_connectors::schema::{DataType, Field};
+
+use super::{PlannedJob, QueryRows, Result, Session, StatementResult};
+use crate::binder::Binder;
+use crate::config::{self, RUNTIME_MODE};
+use crate::error::{ErrorKind, SqlError};
+use crate::expr::parameter::Parameters;
+use crate::expr::{EvalContext, ScalarExpr};
+use crate::parser::Statement;
+use crate::physical::{Collect, PlannedSinks, SinkPlan, reads_only_files, reads_only_moments};
+use crate::plan::fields;
+use crate::plan::table::{Table, TableColumn};
+use crate::planning::bounded;
+
+impl Session {
+    pub(super) fn query_job(&mut self, query: &Query) -> Result<PlannedJob> {
+        let job = self.in_mode_of(query, |session| session.select(query));
+        job.or_else(|error| self.select_from_files(query).ok_or(error))
+    }
+
+    fn select(&mut self, query: &Query) -> Result<PlannedJob> {
+        let sink = self.collect(query)?;
+        let columns = sink.table.physical.clone();
+        let limit = sink.plan.ends_after();
+        let (mut job, PlannedSinks { bounded, changelog, .. }) = self.job(vec![sink], "collect")?;
+        job.query = Some(QueryRows { columns, changelog, bounded: bounded || limit.is_some(), limit });
+        Ok(job)
+    }
+
+    /// The same in batch mode, which knows more, such as a rank among all rows: for who reads nothing but files that nobody has declared.
+    pub(super) fn select_from_files(&mut self, query: &Query) -> Option<PlannedJob> {
+        if !matches!(self.collect, Some(Collect::Reader(_))) || config::is_batch(&self.config) {
+            return None;
+        }
+        self.in_batch_mode(|session| {
+            let is_of_files = session.bind_query(query).is_ok_and(|plan| reads_only_files(&plan));
+            if is_of_files { session.select(query).ok() } else { None }
+        })
+    }
+
+    fn in_batch_mode<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        let before = self.config.clone();
+        self.config.set(RUNTIME_MODE, "batch").expect("it is a runtime mode");
+        let done = work(self);
+        self.config = before;
+        done
+    }
+
+    /// Does something in the mode that a query runs in. One that reads nothing but moments of materialized tables has final rows, as in batch mode.
+    pub(super) fn in_mode_of<T>(&mut self, query: &Query, work: impl FnOnce(&mut Self) -> T) -> T {
+        let is_of_moments = !config::is_batch(&self.config)
+            && self.catalog.has_materialized()
+            && self.in_batch_mode(|session| {
+                session.bind_query(query).is_ok_and(|plan| reads_only_moments(&plan))
+            });
+        if is_of_moments { self.in_batch_mode(work) } else { work(self) }
+    }
+
+    /// The columns of a query, and the types that its [parameters](crate::expr::parameter) would have by what stands beside them.
+    ///
+    /// # Errors
+    /// When it means nothing.
+    pub fn describe_query(&mut self, query: &Query) -> Result<(Vec<Field>, BTreeMap<usize, DataType>)> {
+        bounded(|| {
+            self.forget_found();
+            let parameters = Parameters::default();
+            let ctx = EvalContext { parameters: Some(parameters.clone()), ..self.context() };
+            let plan = Binder::new(&self.names(&ctx), &ctx).query(query)?;
+            Ok((fields(&plan.schema), parameters.types()))
+        })?
+    }
+
+    /// A query whose rows go to the consumer, or are shown as the print connector shows them.
+    pub(super) fn collect(&self, query: &Query) -> Result<SinkPlan> {
+        let plan = self.bind_query(query)?;
+        // Whoever looks is shown what is there, also a NULL where the source has promised none.
+        let mut physical = fields(&plan.schema);
+        physical.iter_mut().for_each(|column| column.data_type.nullable = true);
+        let columns = physical
+            .iter()
+            .enumerate()
+            .map(|(index, field)| TableColumn {
+                field: field.clone(),
+                value: ScalarExpr::Column {
+                    index,
+                    name: field.name.clone(),
+                    data_type: field.data_type.clone(),
+                },
+                is_physical: true,
+            })
+            .collect();
+        let table = Table {
+            path: ["default_catalog", "default_database", "collect"].map(str::to_owned),
+            columns,
+            physical,
+            metadata: Vec::new(),
+            watermark: None,
+            primary_key: Vec::new(),
+            partition_keys: Vec::new(),
+            options: BTreeMap::from([("connector".to_owned(), "print".to_owned())]),
+            inferred: false,
+            may_be_absent: false,
+            stream: None,
+        };
+        Ok(SinkPlan {
+            table: Arc::new(table),
+            plan,
+            may_be_null: false,
+            span: query.span(),
+            on_conflict: None,
+            overwrites: false,
+            unnamed: Vec::new(),
+            collect: self.collect.clone(),
+        })
+    }
+
+    /// A job that computes a query and drops its rows. Of an INSERT that is its query: nothing is written.
+    pub(super) fn analyze(&mut self, statement: &Statement) -> Result<StatementResult> {
+        let query = match statement {
+            Statement::Query(query) => query,
+            Statement::Insert(insert) => &insert.source,
+            Statement::Execute(statement) => return self.analyze(statement),
+            _ => {
+                let message =
+                    "EXPLAIN ANALYZE runs one query: a SELECT, or an INSERT, of which it writes nothing";
+                return Err(SqlError::new(ErrorKind::Validation, message));
+            }
+        };
+        let sink = self.collect(query)?;
+        let options = BTreeMap::from([("connector".to_owned(), "blackhole".to_owned())]);
+        let table = Table { options, ..(*sink.table).clone() };
+        let sink = SinkPlan { table: Arc::new(table), collect: None, ..sink };
+        let (job, _) = self.job(vec![sink], "explain analyze")?;
+        Ok(StatementResult::Job(Box::new(PlannedJob { analyzes: true, ..job })))
+    }
+}
