@@ -44,6 +44,14 @@ pub enum Error {
         /// What is wrong with it.
         reason: String,
     },
+    /// The job of a materialized table does not do what a statement wants.
+    #[error("materialized table {table}: {reason}")]
+    Table {
+        /// Database and name.
+        table: String,
+        /// Why not, and what to do.
+        reason: String,
+    },
     /// ZooKeeper has not told what is in the catalog.
     #[error("the catalog is not known yet: ZooKeeper has not answered; try again")]
     CatalogUnknown,

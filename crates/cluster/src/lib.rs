@@ -15,6 +15,7 @@
 //! - [`console`]: what clients without a command line ask for; `trends`: the last hours in numbers
 //! - `placement`: who runs which slot; `aside`: planning that cannot take its process along; `sealed`: passwords in SQL
 //! - `rpc`: orders, reports, heartbeats; `key`: by what processes know one another; `misfit`: what is said where settings of TLS differ
+//! - [`tables`]: where the rows of materialized tables are, and how they are asked for
 //! - [`network`]: the exchange of batches, watermarks and barriers
 
 pub mod access;
@@ -39,13 +40,16 @@ mod process;
 pub mod rest;
 mod rpc;
 mod sealed;
+pub mod tables;
 pub mod taskmanager;
 mod time;
 mod trends;
 
 pub use error::{Error, Result};
 pub use job_id::JobId;
-pub use jobmanager::{JobManager, JobManagerHandle, JobManagerOptions, UpgradeState, Upgraded, Wanted};
+pub use jobmanager::{
+    JobManager, JobManagerHandle, JobManagerOptions, TableStatus, UpgradeState, Upgraded, Wanted,
+};
 pub use planner::{PlanError, Planned, Planner, QUERY};
 pub use rest::{RestListener, RestOptions, RestServer};
 pub use rpc::{Heartbeat, TaskProgress};

@@ -478,6 +478,7 @@ fn start_task_manager(
         ..TaskManagerOptions::new(name, layout, zookeeper)
     };
     let task_manager = TaskManager::start(options, planner(config, false)).map_err(Error::failed)?;
+    task_manager.serve_tables(&exchange);
     Ok(Worker { task_manager, slots, exchange, _runtime: runtime })
 }
 

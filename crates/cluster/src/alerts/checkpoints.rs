@@ -11,7 +11,8 @@ const SLOW_MS: i64 = 5_000;
 /// `since`: when the job was first seen.
 pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> Seen {
     let interval = job.checkpointing.as_ref().and_then(|checkpointing| checkpointing.interval_ms);
-    let Some(interval) = interval.and_then(|interval| i64::try_from(interval).ok()) else {
+    let Some(interval) = interval.and_then(|interval| i64::try_from(interval).ok()).filter(|_| !job.rests())
+    else {
         return Vec::new();
     };
     let mut seen = Seen::new();

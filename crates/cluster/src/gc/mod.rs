@@ -28,7 +28,7 @@ use streamkeeper_zookeeper::block_on;
 pub use self::claims::Need;
 pub use self::decide::{Finding, Verdict};
 pub use self::restorable::{Restorable, restorable};
-pub(crate) use self::sweep::Sweeper;
+pub(crate) use self::sweep::sweep;
 use crate::error::{Error, Result};
 use crate::time::now_ms;
 

@@ -31,6 +31,8 @@ use crate::journal::Journal;
 use crate::planner::{Planned, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::sealed;
+use crate::tables::Marker;
+use crate::tables::directory::Directory;
 use crate::time::now_ms;
 
 /// A spec that is replaced, or replaces one: the old one is kept in the assignment, whose document has other things to hold as well.
@@ -48,6 +50,7 @@ pub struct JobManagerHandle {
     events: Sender<Event>,
     catalog: CatalogKeeper,
     journal: Journal,
+    directory: Arc<Directory>,
 }
 
 impl JobManagerHandle {
@@ -58,8 +61,9 @@ impl JobManagerHandle {
         events: Sender<Event>,
         catalog: CatalogKeeper,
         journal: Journal,
+        directory: Arc<Directory>,
     ) -> Self {
-        Self { id, cluster, planner, events, catalog, journal }
+        Self { id, cluster, planner, events, catalog, journal, directory }
     }
 
     /// The JobManager's id, with its incarnation.
@@ -150,7 +154,29 @@ impl JobManagerHandle {
     /// # Errors
     /// [`Error::InvalidJob`] when it cannot be planned or does not fit the job's state; [`Error::Coordination`] when there is no such job, or
     /// when it has ended.
-    pub fn upgrade(&self, job: JobId, wanted: Wanted) -> Result<bool> {
+    pub fn upgrade(&self, job: JobId, mut wanted: Wanted) -> Result<bool> {
+        let known = block_on(JobStore::new(self.cluster.clone()).get(&job.to_string()))?;
+        let (old, new) =
+            (known.spec.as_ref().and_then(|spec| Marker::of(&spec.value)), Marker::of(&wanted.spec));
+        let reason = match (old, new) {
+            (Some(old), Some(new)) if old.table == new.table => {
+                old.mark(&mut wanted.spec);
+                None
+            }
+            (Some(old), _) => Some(format!(
+                "job {job} keeps {}: its next version is a CREATE OR ALTER MATERIALIZED TABLE of that name",
+                old.table
+            )),
+            (None, Some(_)) if known.spec.is_some() => Some(format!("job {job} keeps no materialized table")),
+            (None, _) => None,
+        };
+        match reason {
+            Some(reason) => Err(Error::InvalidJob { job: wanted.spec.name, reason }),
+            None => self.want_version(job, wanted),
+        }
+    }
+
+    pub(super) fn want_version(&self, job: JobId, wanted: Wanted) -> Result<bool> {
         let (store, id) = (JobStore::new(self.cluster.clone()), job.to_string());
         let known = block_on(store.get(&id))?;
         let spec = self.planner.resolve(wanted.spec);
@@ -253,12 +279,12 @@ impl JobManagerHandle {
         self.catalog.now()
     }
 
-    /// Changes tables and views, all of them or none. Returns when that is written down.
-    ///
-    /// # Errors
-    /// [`Error::InvalidObject`], and [`Error::Coordination`] when somebody else came first.
-    pub fn change_catalog(&self, changes: &[Change]) -> Result<()> {
+    pub(super) fn write_catalog(&self, changes: &[Change]) -> Result<()> {
         self.catalog.apply(changes)
+    }
+
+    pub(super) fn directory(&self) -> &Directory {
+        &self.directory
     }
 
     /// What can be seen of the cluster.

@@ -7,6 +7,7 @@
 //!
 //! What is decided is pure, and below what is done. Each line uses only lines below it:
 //!
+//! - `chore`: what the leader does from time to time; `tables`: the jobs of materialized tables, as the catalog changes; `rerun`: a job that has ended, again
 //! - `handle`: what REST and the command line do with a JobManager; `catalog`: tables and views, without what is not valid
 //! - `main_thread`: the thread that all events come to; `follow`: what it learns from ZooKeeper; `standby`: the watch on the leader
 //! - `overview`: what can be seen of a cluster, made from what the thread knows
@@ -21,6 +22,7 @@
 //! - `documents`: a job's documents in ZooKeeper, pure
 
 mod catalog;
+mod chore;
 mod connections;
 mod dispatcher;
 pub(crate) mod documents;
@@ -42,6 +44,7 @@ mod services;
 mod simulation;
 mod slot_manager;
 mod standby;
+mod tables;
 pub mod view;
 
 use std::path::PathBuf;
@@ -56,22 +59,29 @@ use streamkeeper_coordination::layout::Layout;
 use streamkeeper_zookeeper::{Options, ZooKeeper, block_on};
 
 use self::catalog::CatalogKeeper;
+use self::chore::Chore;
 pub use self::dispatcher::operations::{Asked, Operation};
 pub use self::documents::desired::{UpgradeState, Upgraded, Wanted};
 use self::event::Event;
 pub use self::handle::JobManagerHandle;
 use self::main_thread::MainThread;
+pub use self::tables::TableStatus;
 use crate::aside::Aside;
 use crate::error::{Error, Result};
-use crate::gc::Sweeper;
+use crate::gc;
 use crate::journal::{Journal, JournalOptions, Kind, Note};
 use crate::key::ClusterKey;
 use crate::network::TlsSettings;
+use crate::network::tls::Sides;
 use crate::planner::Planner;
 use crate::process::incarnation;
 use crate::rpc::Heartbeat;
 use crate::rpc::server::Server;
 use crate::rpc::stream::RpcTls;
+use crate::tables::directory::{Credentials, Directory};
+
+/// Between two looks for jobs that no materialized table names.
+const UNNAMED_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How a JobManager is run.
 #[derive(Clone)]
@@ -137,7 +147,7 @@ pub struct JobManager {
     events: mpsc::Sender<Event>,
     thread: Option<JoinHandle<()>>,
     server: Option<Server>,
-    sweeper: Option<Sweeper>,
+    chores: Vec<Chore>,
     zookeeper: ZooKeeper,
 }
 
@@ -175,6 +185,11 @@ impl JobManager {
             options.rest_address
         );
         journal.record(Note::new(Kind::JobmanagerStarted).subject(&id).reason(started));
+        let credentials = Credentials {
+            tls: options.tls.as_ref().map(Sides::new).transpose()?,
+            key: Arc::new(ClusterKey::new(cluster.clone())),
+        };
+        let directory = Directory::open(cluster.clone(), credentials);
         let handle = JobManagerHandle::new(
             id.clone(),
             cluster,
@@ -182,11 +197,25 @@ impl JobManager {
             events.clone(),
             catalog,
             journal.clone(),
+            directory,
         );
-        let asked = handle.clone();
-        let leads = move || matches!(asked.leadership(), Ok((true, _)));
-        let checkpoints = options.checkpoint_directory.clone();
-        let sweeper = Sweeper::start(handle.cluster().clone(), leads, checkpoints, options.gc_interval)?;
+        let mut chores = Vec::new();
+        let (checkpoints, tables) = (options.checkpoint_directory.clone(), JobManagerHandle::cancel_unnamed);
+        if !options.gc_interval.is_zero() {
+            let sweep = move |handle: &JobManagerHandle| gc::sweep(handle.cluster(), &checkpoints);
+            chores.push(Chore::start(
+                &handle,
+                "checkpoints that no job needs are not removed",
+                options.gc_interval,
+                sweep,
+            )?);
+        }
+        chores.push(Chore::start(
+            &handle,
+            "jobs that no materialized table names are not cancelled",
+            UNNAMED_INTERVAL,
+            tables,
+        )?);
         let setup = main_thread::Setup {
             id,
             rpc_address,
@@ -203,7 +232,7 @@ impl JobManager {
             .name("jobmanager".into())
             .spawn(move || main.run(&inbox))
             .map_err(Error::Thread)?;
-        Ok(Self { handle, events, thread: Some(thread), server: Some(server), sweeper, zookeeper })
+        Ok(Self { handle, events, thread: Some(thread), server: Some(server), chores, zookeeper })
     }
 
     /// What REST and the command line work with.
@@ -231,7 +260,7 @@ impl JobManager {
     }
 
     fn end(&mut self) {
-        (self.server, self.sweeper) = (None, None);
+        (self.server, self.chores) = (None, Vec::new());
         // It may have ended of itself.
         let _ = self.events.send(Event::Stop);
         if let Some(thread) = self.thread.take() {

@@ -7,6 +7,7 @@ use super::documents::kept_spec::{kept, next};
 use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
+use crate::tables::Marker;
 
 impl JobManagerHandle {
     /// Runs a job that has failed, or was cancelled, again, under this id: from its latest checkpoint, if it has left one. Doing it again with
@@ -27,6 +28,10 @@ impl JobManagerHandle {
             };
             return Err(Error::InvalidJob { job: result.name, reason: reason.into() });
         };
+        if let Some(Marker { table, .. }) = Marker::of(&spec) {
+            let reason = format!("ALTER MATERIALIZED TABLE {table} RESUME goes on with it");
+            return Err(Error::InvalidJob { job: result.name, reason });
+        }
         let pointer = &result.checkpoint;
         let from =
             pointer.latest().map(|latest| format!("{}/{}/chk-{latest}", pointer.directory, pointer.lineage));

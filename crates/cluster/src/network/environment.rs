@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use streamkeeper_dataflow::channel::Signal;
@@ -25,6 +25,7 @@ use super::{Counters, NetworkStats, connection};
 use crate::error::Error;
 use crate::lock::lock;
 use crate::misfit;
+use crate::tables::wire::{self, Wire};
 
 /// Connections that have not said yet who they are, at most.
 const MAX_HANDSHAKES: usize = 128;
@@ -61,7 +62,11 @@ struct Shared {
     connect_timeout: Duration,
     tls: Option<Sides>,
     runtime: Handle,
+    /// Takes the connections of those who read tables.
+    readers: OnceLock<Readers>,
 }
+
+type Readers = Box<dyn Fn(Wire) -> io::Result<()> + Send + Sync>;
 
 #[derive(Default)]
 struct Links {
@@ -110,6 +115,7 @@ impl NetworkEnvironment {
             connect_timeout: settings.connect_timeout,
             tls: settings.tls.as_ref().map(Sides::new).transpose()?,
             runtime: Handle::current(),
+            readers: OnceLock::new(),
         });
         let listener = tokio::spawn(accept(Arc::downgrade(&shared), listener)).abort_handle();
         Ok(Self { shared, listener })
@@ -118,6 +124,11 @@ impl NetworkEnvironment {
     /// Where other processes reach this one: `host:port`.
     pub fn address(&self) -> &str {
         &self.shared.address
+    }
+
+    /// Says who takes the connections of those who read tables. The first one counts.
+    pub(crate) fn take_readers(&self, readers: impl Fn(Wire) -> io::Result<()> + Send + Sync + 'static) {
+        self.shared.readers.get_or_init(|| Box::new(readers));
     }
 
     /// What it has done.
@@ -239,13 +250,28 @@ impl Shared {
             stream.write_all(&misfit::NO_TLS).await?;
             return Err(wrong(misfit::explain_side(side)));
         }
+        let mut magic = [0; 4];
         let mut stream = match &self.tls {
-            None => Stream::plain(stream),
+            None => {
+                stream.read_exact(&mut magic).await?;
+                if magic == wire::MAGIC {
+                    return self.hand_over(Wire::new(stream.into_std()?, |socket| Box::new(socket))?);
+                }
+                Stream::plain(stream)
+            }
             Some(tls) => {
-                Stream::tls(TlsAcceptor::from(tls.server()).accept(stream).await.map_err(explained)?)
+                let mut stream = TlsAcceptor::from(tls.server()).accept(stream).await.map_err(explained)?;
+                stream.read_exact(&mut magic).await?;
+                if magic == wire::MAGIC {
+                    let (socket, tls) = stream.into_inner();
+                    return self.hand_over(Wire::new(socket.into_std()?, |socket| {
+                        Box::new(rustls::StreamOwned::new(tls, socket))
+                    })?);
+                }
+                Stream::tls(stream)
             }
         };
-        let hello = handshake::hear(&mut stream.input).await?;
+        let hello = handshake::hear(&mut AsyncReadExt::chain(&magic[..], &mut stream.input)).await?;
         if *hello.to != *self.address {
             return Err(wrong(format!("{} means {}, but this is {}", hello.from, hello.to, self.address)));
         }
@@ -267,6 +293,11 @@ impl Shared {
         }
         self.attach(&link, stream);
         Ok(())
+    }
+
+    /// It is a reader of tables.
+    fn hand_over(&self, wire: Wire) -> io::Result<()> {
+        self.readers.get().ok_or_else(|| wrong("this process has no tables"))?(wire)
     }
 
     fn attach(self: &Arc<Self>, link: &Arc<Link>, stream: Stream) {

@@ -14,7 +14,6 @@ use super::api::{Api, Call, Reply, RestError};
 use super::{events, upgrade};
 use crate::job_id::JobId;
 use crate::jobmanager::view::{CheckpointView, Failure, JobView, NoticeView, VertexView};
-use crate::sealed;
 use crate::time::now_ms;
 
 /// Where a JobManager says who leads, without asking anybody.
@@ -176,11 +175,15 @@ pub(super) fn catalog(api: &Api, _: &Call) -> Result<Reply, RestError> {
 
 /// `POST /v1/streamkeeper/catalog`: changes of tables and views, all or none.
 pub(super) fn change_catalog(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    let CatalogChanges { mut changes } = serde_json::from_slice(&call.body)
+    let CatalogChanges { changes } = serde_json::from_slice(&call.body)
         .map_err(|e| RestError::bad_request(format!("the body is no change of the catalog: {e}")))?;
-    sealed::seal_changes(&mut changes);
     api.handle.change_catalog(&changes)?;
     Ok(json!({}).into())
+}
+
+/// `GET /v1/streamkeeper/tables`: how the materialized tables are.
+pub(super) fn tables(api: &Api, _: &Call) -> Result<Reply, RestError> {
+    Ok(json!({ "tables": api.handle.tables()? }).into())
 }
 
 /// What each operator of a vertex does, and what it takes: rows, time and state.

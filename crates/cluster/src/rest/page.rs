@@ -50,6 +50,7 @@ const FILES: &[(&str, &str)] = files![
     "settings.js",
     "spark.js",
     "stack.js",
+    "tables.js",
     "tasks.js",
     "timeline.js",
     "tokens.js",

@@ -83,6 +83,7 @@ impl From<Error> for RestError {
         let status = match &error {
             Error::InvalidJob { .. }
             | Error::InvalidObject { .. }
+            | Error::Table { .. }
             | Error::Coordination(Coordination::InvalidName { .. })
             | Error::Coordination(Coordination::InvalidDocument { .. }) => StatusCode::BAD_REQUEST,
             Error::Coordination(Coordination::NoJob { .. } | Coordination::NotFound(_)) => {

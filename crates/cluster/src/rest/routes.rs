@@ -141,6 +141,7 @@ const OWN: Routes = &[
     // Whoever submits jobs needs the statements as they are, and they may hold passwords.
     (GET, OPERATE, "/v1/streamkeeper/catalog", own::catalog),
     (POST, OPERATE, "/v1/streamkeeper/catalog", own::change_catalog),
+    (GET, SEE, "/v1/streamkeeper/tables", own::tables),
     (GET, SEE, "/v1/streamkeeper/config", documents::list),
     (GET, SEE, "/v1/streamkeeper/config/{*scope}", documents::get),
     (MethodFilter::PUT, ADMINISTER, "/v1/streamkeeper/config/{*scope}", documents::put),

@@ -33,11 +33,14 @@ use crate::aside::Aside;
 use crate::error::{Error, Result};
 use crate::key::ClusterKey;
 use crate::logs::LogFiles;
-use crate::network::TlsSettings;
+use crate::network::tls::Sides;
+use crate::network::{NetworkEnvironment, TlsSettings};
 use crate::planner::Planner;
 use crate::process::incarnation;
 use crate::rpc::Heartbeat;
 use crate::rpc::stream::RpcTls;
+use crate::tables::directory::{self, Credentials, Directory};
+use crate::tables::serve;
 use crate::time::now_ms;
 
 /// How a TaskManager is run.
@@ -89,6 +92,8 @@ pub struct TaskManager {
     events: mpsc::Sender<Event>,
     thread: Option<JoinHandle<()>>,
     zookeeper: ZooKeeper,
+    key: Arc<ClusterKey>,
+    _directory: Arc<Directory>,
 }
 
 impl TaskManager {
@@ -117,6 +122,10 @@ impl TaskManager {
         let (events, inbox) = mpsc::channel();
         let (document, said) = watch::channel(document);
         let following = follow::follow(&cluster, said, events.clone())?;
+        let key = Arc::new(ClusterKey::new(cluster.clone()));
+        let tls = options.tls.as_ref().map(Sides::new).transpose()?;
+        let directory = Directory::open(cluster.clone(), Credentials { tls, key: key.clone() });
+        directory::is_here(&id);
         let setup = shell::Setup {
             cluster: options.layout.base().to_owned(),
             worker,
@@ -124,7 +133,7 @@ impl TaskManager {
             network,
             heartbeat: options.heartbeat,
             tls: RpcTls::new(options.tls.as_ref())?,
-            key: Arc::new(ClusterKey::new(cluster.clone())),
+            key: key.clone(),
             grace: options.data_plane_grace,
             log_files: options.log_files,
             document,
@@ -137,7 +146,12 @@ impl TaskManager {
                 drop(following);
             })
             .map_err(Error::Thread)?;
-        Ok(Self { id, events, thread: Some(thread), zookeeper })
+        Ok(Self { id, events, thread: Some(thread), zookeeper, key, _directory: directory })
+    }
+
+    /// Answers other processes that read its materialized tables, on the port of its exchange.
+    pub fn serve_tables(&self, exchange: &NetworkEnvironment) {
+        exchange.take_readers(serve::readers(self.key.clone()));
     }
 
     /// Its id, with its incarnation.

@@ -4,18 +4,20 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use streamkeeper_cluster::tables::Order;
 use streamkeeper_coordination::catalog::{
     Catalog, CatalogObject, Change, DatabaseContent, ObjectKind, ObjectName,
 };
 use streamkeeper_sql::catalog::{DEFAULT_DATABASE, Database};
-use streamkeeper_sql::session::{Definition, Session};
+use streamkeeper_sql::session::{Definition, Materializing, Session};
 
 use super::client::Client;
+use super::tables;
 use crate::Failure;
 
 const PATH: &str = "/v1/streamkeeper/catalog";
 
-/// The key of an object's details that says where the unqualified names of a view are looked up, if not in its own database.
+/// The key of an object's details that says where the unqualified names of its query are looked up, if not in its own database.
 const VIEW_DATABASE: &str = "database";
 
 /// What a session makes of an object.
@@ -37,7 +39,7 @@ pub(super) fn database(content: &DatabaseContent) -> Database {
 }
 
 fn object(database: &str, definition: &Definition) -> CatalogObject {
-    let elsewhere = definition.is_view && definition.database != database;
+    let elsewhere = definition.database != database;
     CatalogObject {
         kind: if definition.is_view { ObjectKind::View } else { ObjectKind::Table },
         statement: definition.statement.clone(),
@@ -106,6 +108,7 @@ fn define(
     session: &mut Session,
 ) -> Loaded {
     session.forget_definitions();
+    session.set_materializing(Materializing::Kept);
     let mut versions = (BTreeMap::new(), BTreeMap::new());
     for (name, content, version) in databases {
         session.define_database(&name, database(&content));
@@ -139,7 +142,12 @@ impl Loaded {
 
     /// What the session has changed since.
     pub(super) fn changes_in(&self, session: &Session) -> Vec<Change> {
-        self.changes(&session.databases(), &session.definitions())
+        let order = |(name, job): (&ObjectName, _)| (name.clone(), tables::order(name, job));
+        self.changes(
+            &session.databases(),
+            &session.definitions(),
+            &session.table_jobs().iter().map(order).collect(),
+        )
     }
 
     /// What is to be made, then what is to be dropped; a database before and after what is in it.
@@ -147,6 +155,7 @@ impl Loaded {
         &self,
         databases: &BTreeMap<String, Database>,
         definitions: &BTreeMap<ObjectName, Definition>,
+        orders: &BTreeMap<ObjectName, Order>,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         for (name, content) in databases {
@@ -162,11 +171,15 @@ impl Loaded {
             }
         }
         for (name, definition) in definitions {
-            if self.definitions.get(name) != Some(definition) {
+            if self.definitions.get(name) != Some(definition) || orders.contains_key(name) {
+                let mut object = object(&name.0, definition);
+                if definition.is_materialized() {
+                    orders.get(name).unwrap_or(&Order::default()).attach(&mut object);
+                }
                 changes.push(Change::Object {
                     database: name.0.clone(),
                     object: name.1.clone(),
-                    content: Some(object(&name.0, definition)),
+                    content: Some(object),
                     version: self.object_versions.get(name).copied(),
                 });
             }
@@ -211,13 +224,14 @@ mod tests {
                 (name("gone"), definition("g")),
             ]),
         };
-        assert!(loaded.changes(&loaded.databases, &loaded.definitions).is_empty());
+        assert!(loaded.changes(&loaded.databases, &loaded.definitions, &BTreeMap::new()).is_empty());
         let now = BTreeMap::from([
             (name("same"), definition("s")),
             (name("altered"), definition("after")),
             (name("new"), definition("n")),
         ]);
-        let changes = loaded.changes(&BTreeMap::from([database("db"), database("fresh")]), &now);
+        let changes =
+            loaded.changes(&BTreeMap::from([database("db"), database("fresh")]), &now, &BTreeMap::new());
         let told: Vec<String> = changes
             .iter()
             .map(|change| match change {

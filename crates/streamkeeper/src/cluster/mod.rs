@@ -36,6 +36,7 @@ mod scripts;
 mod session;
 mod state_rows;
 mod submit;
+pub(crate) mod tables;
 mod upgrade;
 mod verbs;
 mod when;

@@ -10,6 +10,7 @@ use streamkeeper::live_config::LiveConfig;
 use streamkeeper_cluster::config::is_own;
 use streamkeeper_cluster::console::Console;
 use streamkeeper_cluster::journal::JobNotes;
+use streamkeeper_cluster::tables::Marker;
 use streamkeeper_cluster::{PlanError, Planned, Planner, QUERY};
 use streamkeeper_coordination::catalog::{Catalog, ObjectName};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
@@ -20,7 +21,9 @@ use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::planning::bounded;
-use streamkeeper_sql::session::{Definition, ExternalChanges, PlannedJob, Session, StatementResult};
+use streamkeeper_sql::session::{
+    Definition, ExternalChanges, Materializing, PlannedJob, Session, StatementResult,
+};
 
 use super::scripts::Scripts;
 
@@ -87,6 +90,10 @@ impl SqlPlanner {
         if spec.details.get(QUERY).is_some_and(|query| query == true) {
             session.keep_results(Results::default());
         }
+        let table = Marker::of(spec);
+        if table.is_some() {
+            session.set_materializing(Materializing::Planned);
+        }
         let mut job = None;
         for text in &spec.statements {
             for statement in parse_script(text).map_err(|error| error.render(text, None))? {
@@ -97,7 +104,8 @@ impl SqlPlanner {
                 }
             }
         }
-        let job = job.ok_or("its statements are no job: there is no INSERT")?;
+        let mut job = job.ok_or("its statements are no job: there is no INSERT")?;
+        job.graph.is_suspended = table.is_some_and(|table| table.is_suspended);
         Ok((session, job))
     }
 }

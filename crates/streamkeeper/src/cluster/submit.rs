@@ -110,8 +110,15 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     // A run that is refused changes nothing. Jobs carry the tables that they need.
     let mut to_store = Some(loaded);
     let mut store = || to_store.take().map_or(Ok(()), |loaded| loaded.store(&client, &session));
-    if specs.is_empty() {
+    // Those that read a materialized table wait for it.
+    if specs.is_empty() || !session.table_jobs().is_empty() {
         store()?;
+    }
+    for (database, name) in session.table_jobs().keys().filter(|_| !args.target.json) {
+        print(&format!(
+            "The cluster keeps the materialized table {}\n",
+            one_line(&format!("{database}.{name}"))
+        ))?;
     }
     let mut jobs = Vec::new();
     for submission in specs {
@@ -245,8 +252,8 @@ pub(super) fn specs(
     Ok(specs)
 }
 
-/// What is submitted for a job: the tables that it needs, the statements that lead to it, and the configuration.
-pub(super) fn spec(job: PlannedJob, statements: Vec<String>, config: &Config, directory: &Path) -> JobSpec {
+/// What of a session's configuration is its jobs'.
+pub(super) fn job_configuration(config: &Config) -> BTreeMap<String, String> {
     let mut configuration: BTreeMap<String, String> = config.entries().clone();
     // Each process logs in by itself, to ZooKeeper and to S3.
     configuration.retain(|key, _| !is_of_zookeeper_client(key) && !is_setting(key) && !is_own(key));
@@ -258,6 +265,11 @@ pub(super) fn spec(job: PlannedJob, statements: Vec<String>, config: &Config, di
             }
         }
     }
+    configuration
+}
+
+/// What is submitted for a job: the tables that it needs, the statements that lead to it, and the configuration.
+pub(super) fn spec(job: PlannedJob, statements: Vec<String>, config: &Config, directory: &Path) -> JobSpec {
     JobSpec {
         name: job.name,
         kind: JobKind::Sql,
@@ -266,7 +278,7 @@ pub(super) fn spec(job: PlannedJob, statements: Vec<String>, config: &Config, di
             .into_iter()
             .chain(job.statement.map_or(statements, |insert| vec![insert]))
             .collect(),
-        configuration,
+        configuration: job_configuration(config),
         details: json!({ DIRECTORY: directory }),
         ..JobSpec::default()
     }

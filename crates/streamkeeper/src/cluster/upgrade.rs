@@ -12,8 +12,8 @@ use streamkeeper_dataflow::checkpoint::inherit::Fit;
 use streamkeeper_sql::session::{ExternalChanges, Session};
 
 use super::client::Client;
-use super::submit::{Submission, specs};
-use super::{Target, catalog, configuration, savepoint};
+use super::submit::specs;
+use super::{Target, catalog, configuration, savepoint, tables};
 use crate::Failure;
 use crate::progress::Waiting;
 use crate::run::{print, read_script};
@@ -73,10 +73,13 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         session.set_external_changes(ExternalChanges::Refused);
     }
     let loaded = catalog::load(&client, &mut session)?;
-    let mut specs = specs(&text, name.as_deref(), &mut session)?;
-    let (Some(Submission { spec, .. }), true) = (specs.pop(), specs.is_empty()) else {
+    let mut specs: Vec<_> =
+        specs(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
+    // The table keeps its job.
+    specs.extend(session.take_table_jobs().iter().map(|(name, job)| tables::spec(name, job)));
+    let (Some(spec), true) = (specs.pop(), specs.is_empty()) else {
         return Err(Failure::usage(
-            "a job is upgraded with a script of one job: one INSERT, or one EXECUTE STATEMENT SET",
+            "a job is upgraded with a script of one job: one INSERT, one EXECUTE STATEMENT SET, or one CREATE OR ALTER MATERIALIZED TABLE that changes something",
         ));
     };
     let path = format!("/v1/streamkeeper/jobs/{job}/upgrade");

@@ -9,7 +9,7 @@ use streamkeeper_connectors::slots::Slot;
 use streamkeeper_text::one_line;
 
 use super::client::Client;
-use super::{Target, configuration};
+use super::{Target, configuration, tables};
 use crate::Failure;
 use crate::doctor::slots_of;
 use crate::progress::size;
@@ -87,7 +87,8 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
             lines.push_str(&format!("{:32}  problem: {problem}\n", ""));
         }
     }
-    print(&lines)
+    let tables = tables::of(&client.get("/v1/streamkeeper/tables").unwrap_or_default());
+    print(&(lines + &tables::listed(&tables)))
 }
 
 /// Shows a job.

@@ -63,6 +63,9 @@ pub(super) fn cluster(rest: &Rest, address: &str) -> Result<ClusterFacts, String
         checkpoint_problem: None,
         // A JobManager of another version may have none.
         alerts: told("/v1/streamkeeper/alerts").ok().and_then(|told| alerts(&told)),
+        tables: told("/v1/streamkeeper/tables")
+            .map(|told| crate::cluster::tables::of(&told))
+            .unwrap_or_default(),
     };
     facts.checkpoint_file_system = facts.checkpoint_directory().and_then(file_system);
     let directory = facts.checkpoint_directory().filter(|directory| is_remote(directory));

@@ -153,6 +153,7 @@ pub(super) struct ClusterFacts {
     pub(super) checkpoint_problem: Option<String>,
     /// Causes, the worst first; `None`: it does not tell.
     pub(super) alerts: Option<Vec<AlertFacts>>,
+    pub(super) tables: Vec<streamkeeper_cluster::TableStatus>,
 }
 
 /// An alert that lasts, and follows from no other.

@@ -6,7 +6,7 @@
 //! - `facts`: what was seen; `finding`: what follows, and how it is printed
 //! - `look`: the servers, by four-letter words, the admin server and sessions; `ask`: the JobManagers
 //! - `servers`, `ensemble`, `znodes`, `processes`: the judgement, by topic (pure)
-//! - `alerts`: what the cluster itself finds wrong with its jobs
+//! - `alerts`: what the cluster itself finds wrong with its jobs; `tables`: whether materialized tables can be read
 //! - `slots`: databases that keep their log for nobody; `left_behind`: tasks that do not stop
 //! - `hardening`: what a cluster is closed by, for `--security`
 
@@ -21,6 +21,7 @@ mod look;
 mod processes;
 mod servers;
 mod slots;
+mod tables;
 mod znodes;
 
 use clap::Args;
@@ -96,6 +97,7 @@ fn judge(facts: &Facts) -> Vec<Finding> {
         alerts::judge,
         left_behind::judge,
         slots::judge,
+        tables::judge,
     ];
     by_topic.iter().flat_map(|judge| judge(facts)).collect()
 }

@@ -40,8 +40,11 @@ impl Dispatcher {
             let name = format!("savepoint-{}-{}", &short[..6], &random[..12]);
             let savepoint = wanted.savepoint_directory.join(name);
             tracing::info!("job {id} ({}) goes to another version: {}", job.name, wanted.id);
-            let trigger = Trigger::Savepoint(savepoint.clone());
-            job.upgrade.step = UpgradeStep::Savepoint(savepoint);
+            let trigger;
+            (trigger, job.upgrade.step) = match wanted.savepoint_directory.as_os_str().is_empty() {
+                true => (Trigger::Checkpoint, UpgradeStep::Checkpoint(None)),
+                false => (Trigger::Savepoint(savepoint.clone()), UpgradeStep::Savepoint(savepoint)),
+            };
             let purpose = Purpose::Upgrade(*id, job.master);
             self.effects.push(Effect::Tell(*id, MasterCommand::Trigger(trigger, purpose)));
         }
@@ -58,7 +61,7 @@ impl Dispatcher {
         }
         match (job.upgrade.step.clone(), outcome) {
             (UpgradeStep::Savepoint(savepoint), Ok(_)) => {
-                job.upgrade.step = UpgradeStep::Checkpoint(savepoint);
+                job.upgrade.step = UpgradeStep::Checkpoint(Some(savepoint));
                 let trigger = MasterCommand::Trigger(Trigger::Checkpoint, Purpose::Upgrade(id, master));
                 self.effects.push(Effect::Tell(id, trigger));
             }
@@ -69,7 +72,7 @@ impl Dispatcher {
             (step @ (UpgradeStep::Savepoint(_) | UpgradeStep::Checkpoint(_)), Err(reason)) => {
                 tracing::warn!("the version of job {id} ({}) stays for now: {reason}", job.name);
                 let savepoint = match step {
-                    UpgradeStep::Checkpoint(savepoint) => Some(savepoint),
+                    UpgradeStep::Checkpoint(savepoint) => savepoint,
                     _ => None,
                 };
                 if job.upgrade.failed(self.now.ms) {
@@ -109,7 +112,7 @@ impl Dispatcher {
         let Some(job) = self.jobs.get_mut(&id) else { return false };
         let UpgradeStep::Next(savepoint) = job.upgrade.step.clone() else { return false };
         job.upgrade.step = UpgradeStep::Idle;
-        self.refuse_version(id, Some(savepoint), reason);
+        self.refuse_version(id, savepoint, reason);
         self.replace_master(id, None, "to go on with the version that it has");
         true
     }

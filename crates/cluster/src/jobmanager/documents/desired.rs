@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use streamkeeper_coordination::jobs::{Desired, Job, JobSpec, JobStatus};
+use streamkeeper_coordination::jobs::{Desired, DesiredState, Job, JobSpec, JobStatus};
 use streamkeeper_dataflow::element::CheckpointId;
 
 /// The key of the parallelism that is wanted.
@@ -15,6 +15,9 @@ const PARALLELISM: &str = "parallelism";
 
 /// The key of the version that is wanted, in `desired`, and of what has become of it, in `status`.
 const UPGRADE: &str = "upgrade";
+
+/// The key that says that a job is cancelled with all its checkpoints, whatever it was set to retain.
+const DISCARD: &str = "discard";
 
 /// Another version that is wanted.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -26,7 +29,7 @@ pub struct Wanted {
     /// At which it is to run; 0: at the one that is in force.
     #[serde(default)]
     pub parallelism: u32,
-    /// Where the savepoint goes.
+    /// Where the savepoint goes; empty: none is taken.
     pub savepoint_directory: PathBuf,
 }
 
@@ -83,6 +86,17 @@ impl Upgraded {
 pub(crate) fn parallelism(desired: &Desired) -> u32 {
     let parallelism = desired.details.get(PARALLELISM).and_then(Value::as_u64);
     parallelism.and_then(|wanted| u32::try_from(wanted).ok()).unwrap_or(0)
+}
+
+/// The wish that a job ends, with its checkpoints or not.
+pub(crate) fn cancelled(discards: bool) -> Desired {
+    let details = if discards { with(Value::Null, DISCARD, true.into()) } else { Value::Null };
+    Desired { state: DesiredState::Canceled, details }
+}
+
+/// Whether nothing is to be left of a job's state.
+pub(crate) fn discards(desired: &Desired) -> bool {
+    desired.state == DesiredState::Canceled && desired.details.get(DISCARD).is_some_and(|said| said == true)
 }
 
 /// The version that is wanted.

@@ -5,6 +5,8 @@
 use serde_json::Value;
 use streamkeeper_coordination::jobs::{JobKind, JobResult, JobSpec, JobState};
 
+use crate::tables::Marker;
+
 /// The property of a result's details.
 const KEY: &str = "spec";
 
@@ -12,7 +14,7 @@ const KEY: &str = "spec";
 const MAX_BYTES: usize = 64 << 10;
 
 /// Where a job begins, and what it may do with that.
-const PATH: &str = "execution.state-recovery.path";
+pub(crate) const PATH: &str = "execution.state-recovery.path";
 const CLAIM: &str = "execution.state-recovery.claim-mode";
 
 /// Keeps the spec of a job that ends in this state.
@@ -33,7 +35,7 @@ pub(crate) fn kept(result: &JobResult) -> Option<JobSpec> {
 
 /// Whether the job can be run again.
 pub(crate) fn is_kept(result: &JobResult) -> bool {
-    result.details.get(KEY).is_some()
+    result.details.get(KEY).is_some_and(|spec| !Marker::is_in(&spec["details"]))
 }
 
 /// The job that goes on from the checkpoint, or begins as the other one did.

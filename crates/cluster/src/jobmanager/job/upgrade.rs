@@ -24,10 +24,10 @@ pub(crate) enum UpgradeStep {
     Idle,
     /// The savepoint is being taken here.
     Savepoint(PathBuf),
-    /// It is complete; a checkpoint is being taken.
-    Checkpoint(PathBuf),
+    /// It is complete, or none is wanted; a checkpoint is being taken.
+    Checkpoint(Option<PathBuf>),
     /// That is, too: the next master runs the new version.
-    Next(PathBuf),
+    Next(Option<PathBuf>),
     /// The next master runs the old version again, for this reason.
     Back(String),
 }
@@ -36,7 +36,7 @@ pub(crate) enum UpgradeStep {
 #[derive(Debug)]
 pub(crate) enum NextVersion {
     /// A version that is wanted, at this parallelism; a savepoint of the old one is here.
-    Wanted(Box<Wanted>, u32, PathBuf),
+    Wanted(Box<Wanted>, u32, Option<PathBuf>),
     /// The version before, for this reason.
     Previous(String),
 }
@@ -198,7 +198,7 @@ mod tests {
     fn what_is_written_is_not_done_again() {
         let mut upgrade = Upgrade { wanted: Some(wish("b")), ..Upgrade::default() };
         let outcome = |id, state| Upgraded::failed(id, state, None, "");
-        upgrade.step = UpgradeStep::Next("/s/1".into());
+        upgrade.step = UpgradeStep::Next(Some("/s/1".into()));
         upgrade.is_written(&outcome("a", UpgradeState::InProgress));
         assert!(upgrade.is_busy(), "that was the one before");
         upgrade.is_written(&outcome("b", UpgradeState::InProgress));

@@ -14,7 +14,7 @@ use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 
 use super::{Context, checkpoints};
 use crate::jobmanager::dispatcher::Event;
-use crate::jobmanager::documents::{AssignmentDetails, SharedStatus, kept_spec};
+use crate::jobmanager::documents::{AssignmentDetails, SharedStatus, desired, kept_spec};
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::job::phase::Termination;
 use crate::jobmanager::leader_store::StoreError;
@@ -78,7 +78,9 @@ fn write_result(
         known => known?,
     };
     let left = Left::of(&known).found(context);
-    let retained = settings.as_ref().is_none_or(|settings| retains(settings.retention, *state));
+    let is_discarded = known.desired.as_ref().is_some_and(|known| desired::discards(&known.value));
+    let retained =
+        !is_discarded && settings.as_ref().is_none_or(|settings| retains(settings.retention, *state));
     let spec = known.spec.map(|spec| spec.value).unwrap_or_default();
     let status = lock(status).clone();
     let kind = match state {
@@ -90,6 +92,7 @@ fn write_result(
         settings.as_ref().map(|known| Checkpointing::from(known).to_details()).unwrap_or_default();
     match is_query(&spec.details) {
         true => details[QUERY] = true.into(),
+        false if is_discarded => {}
         false => kept_spec::keep(&mut details, &spec, *state),
     }
     let error = error.as_deref().map(bounded);

@@ -98,7 +98,6 @@ fn switch(
     match next {
         NextVersion::Wanted(wanted, parallelism, savepoint) => {
             let spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
-            let savepoint = Some(savepoint);
             let fits = fits(context, recovered, &spec, parallelism);
             if let Err(reason) = fits.and_then(|()| commit(context, recovered)) {
                 tracing::error!("job {job} ({}) stays at its version: {reason}", spec.name);

@@ -44,7 +44,18 @@ impl JobView {
 
     /// How far that is behind the clock, in milliseconds.
     pub fn lag_ms(&self, now: i64) -> Option<i64> {
-        self.event_time().map(|time| now.saturating_sub(time))
+        self.event_time().filter(|_| !self.rests()).map(|time| now.saturating_sub(time))
+    }
+
+    /// Whether it does nothing but serve the rows of a materialized table: that is suspended, or all its input is read.
+    pub fn rests(&self) -> bool {
+        let has_ended = || {
+            self.vertices
+                .iter()
+                .filter(|vertex| vertex.shape.is_source)
+                .all(|vertex| vertex.state() == "FINISHED")
+        };
+        self.table.as_ref().is_some_and(|marker| marker.is_suspended || has_ended())
     }
 }
 

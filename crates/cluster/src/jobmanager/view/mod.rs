@@ -34,6 +34,7 @@ use super::documents::desired::last_upgrade;
 pub use super::documents::desired::{UpgradeState, Upgraded};
 use crate::planner;
 pub use crate::process::ProcessStatus;
+use crate::tables::Marker;
 
 /// How a job's problem begins that lacks slots.
 pub(crate) const WAITS_FOR_SLOTS: &str = "it waits for slots";
@@ -83,6 +84,8 @@ pub struct JobView {
     pub name: String,
     /// Whether it gives its rows to whoever has submitted it.
     pub is_query: bool,
+    /// The materialized table that it keeps, as long as it has not ended.
+    pub table: Option<Marker>,
     /// Its state.
     pub state: JobState,
     /// When it was submitted.
@@ -278,6 +281,7 @@ pub(crate) fn of_documents(id: &str, job: &Job) -> JobView {
         id: id.to_owned(),
         name: spec.map(|s| s.name.clone()).or(result.map(|r| r.name.clone())).unwrap_or_default(),
         is_query: spec.map(|s| &s.details).or(result.map(|r| &r.details)).is_some_and(planner::is_query),
+        table: spec.and_then(Marker::of),
         state: result.map(|r| r.state).or(status.map(|s| s.state)).unwrap_or_default(),
         submitted_ms: spec.map(|s| s.submitted_ms).or(result.map(|r| r.submitted_ms)).unwrap_or(0),
         started_ms: status.map(|s| s.started_ms).or(result.map(|r| r.started_ms)).unwrap_or(0),

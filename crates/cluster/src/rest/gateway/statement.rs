@@ -16,7 +16,6 @@ use super::page::{Kind, Table};
 use crate::console::{Outcome, Session, Settings, StatementError};
 use crate::job_id::JobId;
 use crate::journal::{self, Note};
-use crate::sealed;
 
 /// How long it is waited until a job that was submitted is among those that are shown, and between two looks.
 const SHOWN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(2));
@@ -41,10 +40,10 @@ pub(super) fn carry_out(
     api: &Api,
     call: &Call,
     outcome: Outcome,
-    mut changes: Vec<Change>,
+    changes: Vec<Change>,
 ) -> Result<Operation, RestError> {
     if !matches!(outcome, Outcome::Job { .. }) {
-        change_catalog(api, call, &mut changes)?;
+        change_catalog(api, call, &changes)?;
     }
     Ok(match outcome {
         Outcome::Done => Operation::done(Table::ok()),
@@ -55,7 +54,7 @@ pub(super) fn carry_out(
         Outcome::Job { spec, is_awaited } => {
             let job = submit(api, call, spec)?;
             // A job that is refused leaves no table, and a table that is refused no job.
-            if let Err(error) = change_catalog(api, call, &mut changes) {
+            if let Err(error) = change_catalog(api, call, &changes) {
                 cancel(&api.handle, job)?;
                 return Err(error);
             }
@@ -83,9 +82,8 @@ pub(super) fn carry_out(
     })
 }
 
-fn change_catalog(api: &Api, call: &Call, changes: &mut [Change]) -> Result<(), RestError> {
+fn change_catalog(api: &Api, call: &Call, changes: &[Change]) -> Result<(), RestError> {
     if !changes.is_empty() {
-        sealed::seal_changes(changes);
         api.handle.change_catalog(changes)?;
         note(api, call, "catalog change", "");
     }

@@ -13,6 +13,7 @@ import { jobs } from "./jobs.js";
 import { logsOfLeader } from "./logs.js";
 import { feel, otherJobManagers } from "./pulse.js";
 import { userName } from "./session.js";
+import { tables } from "./tables.js";
 
 const REFRESH_MS = 2000;
 
@@ -23,6 +24,7 @@ const VIEWS = {
   cluster,
   taskmanagers: taskManager,
   sql: editor,
+  tables,
   events,
   alerts,
   configuration,

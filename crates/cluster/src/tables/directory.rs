@@ -1,0 +1,167 @@
+//! From a table's name to its shards, by ZooKeeper: the catalog names the job, and its assignment the TaskManagers. No JobManager is needed.
+//!
+//! Invariant: while ZooKeeper is away, tables are where they were last.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use streamkeeper_coordination::Cluster;
+use streamkeeper_coordination::catalog::CatalogStore;
+use streamkeeper_coordination::jobs::{Job, JobState, JobStore};
+use streamkeeper_dataflow::executor::order::Worker;
+use streamkeeper_dataflow::queryable::{self, Answer, Location, Request, Shard, TableName, Trouble};
+use streamkeeper_zookeeper::{State, block_on};
+
+use super::job_of;
+pub(crate) use super::remote::Credentials;
+use super::remote::{Peer, Remote};
+use crate::jobmanager::documents::AssignmentDetails;
+use crate::lock::lock;
+
+/// How long what ZooKeeper has said counts: while it works, and once it is doubted.
+const FRESH: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
+
+/// For ZooKeeper.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// A table that nobody has asked for in so long is forgotten, with its connections.
+const KEPT: Duration = Duration::from_secs(3600);
+
+/// The TaskManagers that this process has, or has had.
+static HERE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Says that a TaskManager is of this process: its shards are asked without the network.
+pub(crate) fn is_here(worker: &str) {
+    lock(&HERE).insert(worker.to_owned());
+}
+
+/// Who has the subtasks of which job.
+#[derive(PartialEq)]
+struct Place {
+    lineage: String,
+    workers: Vec<Worker>,
+}
+
+struct Known {
+    place: Place,
+    location: Arc<Location>,
+    looked: Instant,
+}
+
+/// See the module.
+pub(crate) struct Directory {
+    cluster: Cluster,
+    credentials: Credentials,
+    known: Mutex<BTreeMap<TableName, Known>>,
+    peers: Mutex<BTreeMap<String, Weak<Peer>>>,
+}
+
+impl Directory {
+    /// One by which this process finds tables for as long as it is kept.
+    pub(crate) fn open(cluster: Cluster, credentials: Credentials) -> Arc<Self> {
+        let directory =
+            Arc::new(Self { cluster, credentials, known: Mutex::default(), peers: Mutex::default() });
+        queryable::look_in(&(directory.clone() as Arc<dyn queryable::Directory>));
+        directory
+    }
+
+    /// What ZooKeeper says; an error: it says nothing.
+    async fn look(&self, table: &TableName) -> Result<Result<Place, Trouble>, String> {
+        use streamkeeper_coordination::Error;
+        let look = async {
+            self.cluster.sync().await?;
+            let object = CatalogStore::new(self.cluster.clone()).get(&table.database, &table.name).await?;
+            let Some(id) = object.and_then(|object| job_of(&object.value)) else {
+                return Ok(Err(Trouble::Gone("it has been dropped".into())));
+            };
+            match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
+                Err(Error::NoJob { .. }) => Ok(Err(Trouble::Gone(format!(
+                    "its job {id} is not there: ALTER MATERIALIZED TABLE … REFRESH computes it anew"
+                )))),
+                found => found.map(|job| place(&id.to_string(), &job)),
+            }
+        };
+        let looked = tokio::time::timeout(PATIENCE, look).await.map_err(|_| "ZooKeeper does not answer")?;
+        looked.map_err(|error| error.to_string())
+    }
+
+    fn locate(&self, place: &Place) -> Location {
+        let mut peers = lock(&self.peers);
+        peers.retain(|_, peer| peer.strong_count() > 0);
+        let shard = |(subtask, worker): (usize, &Worker)| -> Arc<dyn Shard> {
+            let (lineage, address) = (place.lineage.clone(), &worker.exchange_address);
+            if lock(&HERE).contains(&worker.id) {
+                return Arc::new(Local { lineage, subtask });
+            }
+            let peer = peers.get(address).and_then(Weak::upgrade);
+            let peer = peer.unwrap_or_else(|| Arc::new(Peer::new(address.clone(), self.credentials.clone())));
+            peers.insert(address.clone(), Arc::downgrade(&peer));
+            Arc::new(Remote { peer, lineage, subtask })
+        };
+        Location::new(place.workers.iter().enumerate().map(shard).collect())
+    }
+}
+
+impl queryable::Directory for Directory {
+    fn find(&self, table: &TableName, is_doubted: bool) -> Result<Arc<Location>, Trouble> {
+        let mut last = None;
+        if let Some(known) = lock(&self.known).get_mut(table) {
+            let is_fresh = known.looked.elapsed() < if is_doubted { FRESH.1 } else { FRESH.0 };
+            if is_fresh || self.cluster.zookeeper().status().state != State::Connected {
+                return Ok(known.location.clone());
+            }
+            // Others do not wait for this look.
+            (known.looked, last) = (Instant::now(), Some(known.location.clone()));
+        }
+        let place = match block_on(self.look(table)) {
+            Ok(place) => place,
+            Err(reason) => {
+                return last.ok_or_else(|| Trouble::Passing(format!("it is not known where it is: {reason}")));
+            }
+        };
+        let mut all = lock(&self.known);
+        let known = all.remove(table);
+        let place = place?;
+        let location =
+            known.filter(|known| known.place == place).map(|known| known.location).unwrap_or_else(|| {
+                all.retain(|_, known| known.looked.elapsed() < KEPT);
+                Arc::new(self.locate(&place))
+            });
+        all.insert(table.clone(), Known { place, location: location.clone(), looked: Instant::now() });
+        Ok(location)
+    }
+}
+
+/// Where the subtasks of a job's last vertex are.
+fn place(id: &str, job: &Job) -> Result<Place, Trouble> {
+    if let Some(result) = job.result.as_ref().map(|result| &result.value) {
+        let how = match (result.state, &result.error) {
+            (JobState::Failed, Some(error)) => format!("has failed ({error})"),
+            (JobState::Canceled, _) => "was cancelled".to_owned(),
+            _ => "has ended".to_owned(),
+        };
+        return Err(Trouble::Gone(format!(
+            "its job {id} {how}: ALTER MATERIALIZED TABLE … RESUME goes on, and REFRESH computes it anew"
+        )));
+    }
+    let waits = || Trouble::Passing(format!("its job {id} has not been started: it may wait for slots"));
+    let assignment = &job.assignment.as_ref().ok_or_else(waits)?.value;
+    let details = AssignmentDetails::of(assignment).map_err(Trouble::Passing)?.ok_or_else(waits)?;
+    let vertices = assignment.regions.iter().flat_map(|region| &region.subtasks);
+    let last = vertices.max_by_key(|(vertex, _)| vertex.parse::<usize>().ok()).ok_or_else(waits)?;
+    let workers = details.workers().into_iter().take(last.1.len()).collect();
+    Ok(Place { lineage: details.lineage, workers })
+}
+
+/// A shard of this process, in whichever attempt.
+struct Local {
+    lineage: String,
+    subtask: usize,
+}
+
+impl Shard for Local {
+    fn ask(&self, request: &Request<'_>) -> Result<Box<dyn Answer>, Trouble> {
+        queryable::served(&self.lineage, self.subtask)?.ask(request)
+    }
+}

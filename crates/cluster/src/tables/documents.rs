@@ -1,0 +1,102 @@
+//! How a materialized table and its job name each other, in the details of their documents. Pure.
+//!
+//! Invariant: an [`Order`] travels in a change of the catalog, and is never written to ZooKeeper: the job's id takes its place.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use streamkeeper_coordination::catalog::CatalogObject;
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::queryable::TableName;
+
+use crate::job_id::JobId;
+
+/// The key of an object's details.
+const MATERIALIZED: &str = "materialized";
+
+/// The key of a spec's details.
+const TABLE: &str = "table";
+
+/// What a spec says of the table that its job keeps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Marker {
+    /// Which one it is.
+    #[serde(flatten)]
+    pub table: TableName,
+    /// The job serves its rows, and reads nothing.
+    #[serde(default, rename = "suspended")]
+    pub is_suspended: bool,
+}
+
+impl Marker {
+    /// That of a spec; `None`: its job keeps no table.
+    pub fn of(spec: &JobSpec) -> Option<Self> {
+        Self::deserialize(spec.details.get(TABLE)?).ok()
+    }
+
+    /// Whether the details of a spec have one.
+    pub(crate) fn is_in(details: &Value) -> bool {
+        details.get(TABLE).is_some()
+    }
+
+    /// Puts it into a spec.
+    pub fn mark(&self, spec: &mut JobSpec) {
+        spec.details[TABLE] = json!(self);
+    }
+}
+
+/// What is to become of a table's job.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Wish {
+    /// It stays as it is.
+    #[default]
+    Keep,
+    /// Another one begins from nothing, as the spec says.
+    Create,
+    /// The same with the configuration that this one has.
+    Refresh,
+    /// It reads no more.
+    Suspend,
+    /// It goes on.
+    Resume,
+}
+
+/// A wish, with what it takes.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Order {
+    /// What is wanted.
+    pub wish: Wish,
+    /// The job; one without statements keeps those that it has.
+    pub spec: JobSpec,
+    /// Configuration that holds whatever other it has.
+    pub settings: BTreeMap<String, String>,
+}
+
+impl Order {
+    /// Lets it travel with an object.
+    pub fn attach(&self, object: &mut CatalogObject) {
+        object.details[MATERIALIZED] = json!(self);
+    }
+}
+
+/// The order that has come with an object; `None`: that is no materialized table.
+///
+/// # Errors
+/// When it cannot be read.
+pub(crate) fn take_order(object: &mut CatalogObject) -> Result<Option<Order>, serde_json::Error> {
+    let order = object.details.as_object_mut().and_then(|details| details.remove(MATERIALIZED));
+    order.map(Order::deserialize).transpose()
+}
+
+/// Says which job keeps a table.
+pub(crate) fn name_job(object: &mut CatalogObject, job: JobId) {
+    object.details[MATERIALIZED] = json!({ "job": job.to_string() });
+}
+
+/// The job that keeps an object; `None`: it is no materialized table.
+pub fn job_of(object: &CatalogObject) -> Option<JobId> {
+    object.details.get(MATERIALIZED)?.get("job").and_then(Value::as_str)?.parse().ok()
+}

@@ -1,0 +1,158 @@
+//! A shard that another process has.
+//!
+//! Invariant: a connection is used again only after an answer was read to its end.
+
+use std::io;
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use rustls::{ClientConnection, StreamOwned};
+use streamkeeper_dataflow::queryable::{Answer, Head, Piece, Question, Request, Shard, Trouble};
+use streamkeeper_zookeeper::block_on;
+
+use super::wire::{Message, Stream, VERSION, What, Wire, unexpected};
+use crate::key::{ClusterKey, prove};
+use crate::lock::lock;
+use crate::network::tls::{Sides, server_name};
+
+/// For a connection and for a status, and for anything else: a follower hears something every second.
+const PATIENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
+
+/// Connections to a TaskManager that nobody uses: how many are kept, and for how long.
+const IDLE: (usize, Duration) = (32, Duration::from_secs(60));
+
+/// By what a process is known to the cluster's TaskManagers.
+#[derive(Clone)]
+pub(crate) struct Credentials {
+    pub(crate) tls: Option<Sides>,
+    pub(crate) key: Arc<ClusterKey>,
+}
+
+/// Another TaskManager.
+pub(super) struct Peer {
+    address: String,
+    credentials: Credentials,
+    idle: Mutex<Vec<(Instant, Wire)>>,
+}
+
+impl Peer {
+    /// The one whose exchange is at this address.
+    pub(super) fn new(address: String, credentials: Credentials) -> Self {
+        Self { address, credentials, idle: Mutex::default() }
+    }
+
+    fn trouble(&self, error: &io::Error) -> Trouble {
+        // They have probably all gone the same way.
+        lock(&self.idle).clear();
+        let reason = match error.kind() {
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it does not answer".to_owned(),
+            io::ErrorKind::UnexpectedEof => "it has closed the connection".to_owned(),
+            _ => error.to_string(),
+        };
+        Trouble::Passing(format!("the TaskManager at {} has some of its rows: {reason}", self.address))
+    }
+
+    fn wire(&self) -> io::Result<Wire> {
+        let kept = lock(&self.idle).pop().filter(|(since, _)| since.elapsed() < IDLE.1);
+        kept.map_or_else(|| self.connect(), |(_, wire)| Ok(wire))
+    }
+
+    fn connect(&self) -> io::Result<Wire> {
+        let mut socket = Err(unexpected("its host has no address"));
+        for address in self.address.to_socket_addrs()? {
+            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, PATIENCE.0));
+        }
+        let tls = |sides: &Sides| {
+            ClientConnection::new(sides.client(), server_name(&self.address)?).map_err(unexpected)
+        };
+        let tls = self.credentials.tls.as_ref().map(tls).transpose()?;
+        let mut wire = Wire::new(socket?, |socket| -> Box<dyn Stream> {
+            match tls {
+                Some(tls) => Box::new(StreamOwned::new(tls, socket)),
+                None => Box::new(socket),
+            }
+        })?;
+        wire.wait_at_most(PATIENCE.0)?;
+        wire.put_magic();
+        wire.send()?;
+        let Message::Challenge { version: VERSION, nonce } = wire.take()? else {
+            return Err(unexpected("it speaks another version of the protocol"));
+        };
+        let proof = block_on(self.credentials.key.shown()).map(|key| prove(&key, &nonce));
+        wire.put(&Message::Proof(proof.unwrap_or_default()))?;
+        Ok(wire)
+    }
+}
+
+/// See the module.
+pub(super) struct Remote {
+    pub(super) peer: Arc<Peer>,
+    pub(super) lineage: String,
+    pub(super) subtask: usize,
+}
+
+impl Shard for Remote {
+    fn ask(&self, Request { wanted, seen, question }: &Request<'_>) -> Result<Box<dyn Answer>, Trouble> {
+        let ask = || {
+            let (what, patience) = match question {
+                Question::Status => (What::Status, PATIENCE.0),
+                Question::Keys(_) => (What::Keys, PATIENCE.1),
+                Question::All => (What::All, PATIENCE.1),
+                Question::Follow => (What::Follow, PATIENCE.1),
+            };
+            let mut wire = self.peer.wire()?;
+            wire.wait_at_most(patience)?;
+            wire.put(&Message::Ask {
+                lineage: self.lineage.clone(),
+                subtask: self.subtask,
+                wanted: (*wanted).clone(),
+                seen: *seen,
+                what,
+            })?;
+            if let Question::Keys(keys) = question {
+                wire.put_rows(keys)?;
+            }
+            wire.send().map(|()| wire)
+        };
+        let wire = ask().map_err(|error| self.peer.trouble(&error))?;
+        Ok(Box::new(Coming { peer: self.peer.clone(), wire }))
+    }
+}
+
+struct Coming {
+    peer: Arc<Peer>,
+    wire: Wire,
+}
+
+impl Answer for Coming {
+    fn head(&mut self) -> Result<Head, Trouble> {
+        match self.wire.take().map_err(|error| self.peer.trouble(&error))? {
+            Message::Head(head) => Ok(head),
+            Message::End(Err(trouble)) => Err(trouble),
+            _ => Err(self.peer.trouble(&unexpected("that is no answer"))),
+        }
+    }
+
+    fn read(self: Box<Self>, each: &mut dyn FnMut(Piece) -> bool) -> Result<(), Trouble> {
+        let Self { peer, mut wire } = *self;
+        let broken = |error| peer.trouble(&error);
+        loop {
+            let piece = match wire.take().map_err(broken)? {
+                Message::Rows => Piece::Rows(wire.take_rows().map_err(broken)?),
+                Message::Whole => Piece::Whole,
+                Message::End(ended) => {
+                    let mut idle = lock(&peer.idle);
+                    if idle.len() < IDLE.0 {
+                        idle.push((Instant::now(), wire));
+                    }
+                    return ended;
+                }
+                _ => return Err(broken(unexpected("that is no answer"))),
+            };
+            if !each(piece) {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! A TaskManager answers readers of its tables, on a thread for each.
+//!
+//! Invariant: in a cluster with logins, only who has the cluster's key gets rows.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::rand::{SecureRandom, SystemRandom};
+use streamkeeper_dataflow::queryable::{Piece, Question, Request, Trouble, served};
+use streamkeeper_zookeeper::block_on;
+use tokio::sync::Semaphore;
+
+use super::wire::{Message, VERSION, What, Wire, unexpected};
+use crate::key::{ClusterKey, is_proven};
+
+const MAX_READERS: usize = 2048;
+
+/// For a reader to show who he is, and for all that he does later: one whose own client is slow takes no rows for long.
+const PATIENCE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+
+/// Rows are sent when there are so many bytes of them, so that a short answer is one packet.
+const SEND_BYTES: usize = 32 << 10;
+
+/// What takes the connections of readers.
+pub(crate) fn readers(key: Arc<ClusterKey>) -> impl Fn(Wire) -> io::Result<()> + Send + Sync {
+    let room = Arc::new(Semaphore::new(MAX_READERS));
+    move |mut wire| {
+        let full = |_| {
+            io::Error::other(format!("{MAX_READERS} readers of tables are connected, which is the limit"))
+        };
+        let (place, key) = (room.clone().try_acquire_owned().map_err(full)?, key.clone());
+        let serve = move || {
+            if let Err(error) = admit(&mut wire, &key).and_then(|()| answer_all(&mut wire)) {
+                tracing::debug!(%error, "a reader of tables has gone");
+            }
+            drop(place);
+        };
+        std::thread::Builder::new().name("table-server".into()).spawn(serve).map(drop)
+    }
+}
+
+fn admit(wire: &mut Wire, key: &ClusterKey) -> io::Result<()> {
+    let mut nonce = [0; 16];
+    SystemRandom::new().fill(&mut nonce).map_err(|_| io::Error::other("the system gives no random bytes"))?;
+    wire.wait_at_most(PATIENCE.0)?;
+    wire.put(&Message::Challenge { version: VERSION, nonce })?;
+    wire.send()?;
+    let Message::Proof(proof) = wire.take()? else { return Err(unexpected("it has not said who it is")) };
+    if block_on(key.shown()).is_some_and(|key| !is_proven(&key, &nonce, proof.as_bytes())) {
+        block_on(key.doubt());
+        let reason = "the reader has not shown the cluster's key";
+        tracing::warn!("rows of a table are refused: {reason}");
+        wire.put(&Message::End(Err(Trouble::Passing(reason.into()))))?;
+        return wire.send().and(Err(unexpected(reason)));
+    }
+    wire.wait_at_most(PATIENCE.1)
+}
+
+fn answer_all(wire: &mut Wire) -> io::Result<()> {
+    loop {
+        let Message::Ask { lineage, subtask, wanted, seen, what } = wire.take()? else {
+            return Err(unexpected("that is no question"));
+        };
+        let question = match what {
+            What::Status => Question::Status,
+            What::Keys => Question::Keys(wire.take_rows()?),
+            What::All => Question::All,
+            What::Follow => Question::Follow,
+        };
+        let ended = answer(wire, &lineage, subtask, &Request { wanted: &wanted, seen, question })?;
+        wire.put(&Message::End(ended))?;
+        wire.send()?;
+    }
+}
+
+fn answer(
+    wire: &mut Wire,
+    lineage: &str,
+    subtask: usize,
+    request: &Request<'_>,
+) -> io::Result<Result<(), Trouble>> {
+    let begun = served(lineage, subtask)
+        .and_then(|shard| shard.ask(request))
+        .and_then(|mut answer| Ok((answer.head()?, answer)));
+    let (head, answer) = match begun {
+        Ok(begun) => begun,
+        Err(trouble) => return Ok(Err(trouble)),
+    };
+    wire.put(&Message::Head(head))?;
+    if matches!(request.question, Question::All | Question::Follow) {
+        wire.send()?;
+    }
+    let mut sent = Ok(());
+    let ended = answer.read(&mut |piece| {
+        sent = give(wire, piece);
+        sent.is_ok()
+    });
+    sent.map(|()| ended)
+}
+
+fn give(wire: &mut Wire, piece: Piece) -> io::Result<()> {
+    match piece {
+        Piece::Whole => wire.put(&Message::Whole).and_then(|()| wire.send()),
+        Piece::Rows(rows) => {
+            wire.put(&Message::Rows)?;
+            wire.put_rows(&rows)?;
+            if wire.unsent_bytes() >= SEND_BYTES { wire.send() } else { Ok(()) }
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! What a reader of a table and a TaskManager say to each other.
+//!
+//! The reader begins with [`MAGIC`], where a TaskManager would say who it is. All else is frames: a length (u32, little endian) and a [`Message`] in
+//! postcard; rows are a frame of their own behind the message that announces them. The TaskManager says `Challenge`, and the reader `Proof`. Then, again and
+//! again, the reader says `Ask`, and gets `Head`, any number of `Rows` and `Whole`, and `End`, which may come earlier with a trouble.
+
+use std::io::{self, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::queryable::{Head, Trouble, Version, Wanted};
+
+pub(crate) const MAGIC: [u8; 4] = *b"SKTB";
+pub(super) const VERSION: u16 = 1;
+
+/// Of a message, and of the frame of a batch.
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
+const MAX_ROWS_BYTES: usize = 1 << 30;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Message {
+    Challenge {
+        version: u16,
+        nonce: [u8; 16],
+    },
+    /// The nonce, signed by the cluster's key; empty where there is none.
+    Proof(String),
+    Ask {
+        lineage: String,
+        subtask: usize,
+        wanted: Wanted,
+        seen: Option<Version>,
+        what: What,
+    },
+    Head(Head),
+    Rows,
+    Whole,
+    End(Result<(), Trouble>),
+}
+
+/// A question; the keys follow as rows.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum What {
+    Status,
+    Keys,
+    All,
+    Follow,
+}
+
+/// A socket, or TLS on one.
+pub(crate) trait Stream: Read + Write + Send {}
+
+impl<T: Read + Write + Send> Stream for T {}
+
+/// One end of a connection. What is put is written when it is sent.
+pub(crate) struct Wire {
+    stream: BufReader<Box<dyn Stream>>,
+    /// For timeouts.
+    socket: TcpStream,
+    patience: Option<Duration>,
+    unsent: Vec<u8>,
+}
+
+pub(super) fn unexpected(what: impl ToString) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.to_string())
+}
+
+impl Wire {
+    /// On a socket, which `secure` may put TLS on.
+    pub(crate) fn new(
+        socket: TcpStream,
+        secure: impl FnOnce(TcpStream) -> Box<dyn Stream>,
+    ) -> io::Result<Self> {
+        socket.set_nonblocking(false)?;
+        socket.set_nodelay(true)?;
+        Ok(Self {
+            stream: BufReader::new(secure(socket.try_clone()?)),
+            socket,
+            patience: None,
+            unsent: Vec::new(),
+        })
+    }
+
+    /// The other side may be silent, or take nothing, for so long.
+    pub(super) fn wait_at_most(&mut self, patience: Duration) -> io::Result<()> {
+        if self.patience.replace(patience) != Some(patience) {
+            self.socket.set_read_timeout(Some(patience))?;
+            self.socket.set_write_timeout(Some(patience))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn put_magic(&mut self) {
+        self.unsent.extend(MAGIC);
+    }
+
+    fn put_frame(
+        &mut self,
+        limit: usize,
+        write: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let start = self.unsent.len();
+        self.unsent.extend([0; 4]);
+        write(&mut self.unsent)?;
+        let length = within(self.unsent.len() - start - 4, limit)? as u32;
+        self.unsent[start..start + 4].copy_from_slice(&length.to_le_bytes());
+        Ok(())
+    }
+
+    pub(super) fn put(&mut self, message: &Message) -> io::Result<()> {
+        self.put_frame(MAX_MESSAGE_BYTES, |bytes| {
+            bytes.extend(postcard::to_extend(message, Vec::new()).map_err(unexpected)?);
+            Ok(())
+        })
+    }
+
+    pub(super) fn put_rows(&mut self, rows: &RecordBatch) -> io::Result<()> {
+        self.put_frame(MAX_ROWS_BYTES, |bytes| rows.encode(bytes).map_err(unexpected))
+    }
+
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.unsent.len()
+    }
+
+    pub(super) fn send(&mut self) -> io::Result<()> {
+        self.stream.get_mut().write_all(&std::mem::take(&mut self.unsent))?;
+        self.stream.get_mut().flush()
+    }
+
+    fn frame(&mut self, limit: usize) -> io::Result<Vec<u8>> {
+        let mut length = [0; 4];
+        self.stream.read_exact(&mut length)?;
+        let mut bytes = vec![0; within(u32::from_le_bytes(length) as usize, limit)?];
+        self.stream.read_exact(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    pub(super) fn take(&mut self) -> io::Result<Message> {
+        postcard::from_bytes(&self.frame(MAX_MESSAGE_BYTES)?).map_err(unexpected)
+    }
+
+    pub(super) fn take_rows(&mut self) -> io::Result<RecordBatch> {
+        RecordBatch::decode(&self.frame(MAX_ROWS_BYTES)?).map_err(unexpected)
+    }
+}
+
+fn within(bytes: usize, limit: usize) -> io::Result<usize> {
+    if bytes > limit {
+        Err(unexpected(format!("a frame has {bytes} bytes, and the limit is {limit}")))
+    } else {
+        Ok(bytes)
+    }
+}
