@@ -1,0 +1,187 @@
+//! Binds calls: of plain functions, of aggregates, of `row_number()`, and of functions that give several rows.
+
+use sqlparser::ast::{
+    self, DuplicateTreatment, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments,
+};
+
+use super::Binder;
+use crate::names::split;
+use crate::plan::{Aggregate, Computed, Direction, Expr, Kind};
+use crate::run::{Function, functions};
+use crate::{Error, Result, Type, Value, error, tables, unsupported};
+
+const AGGREGATES: &[&str] =
+    &["count", "min", "max", "sum", "bool_and", "every", "bool_or", "array_agg", "string_agg"];
+
+/// These are computed as an array, whose elements become rows.
+const SETS: &[&str] = &["unnest", "generate_series", "generate_subscripts", "_pg_expandarray"];
+
+fn no_function(name: &str, args: &[Expr]) -> Error {
+    let types: Vec<_> = args.iter().map(|arg| arg.data_type.name()).collect();
+    error("42883", format!("function {name}({}) does not exist", types.join(", ")))
+}
+
+pub(super) fn function_name(name: &ast::ObjectName) -> Result<String> {
+    match split(name) {
+        (Some(schema), _) if !tables::is_system(&schema) => {
+            Err(error("42883", format!("function {name} does not exist")))
+        }
+        (_, name) => Ok(name),
+    }
+}
+
+pub(super) fn direction(by: &ast::OrderByExpr) -> Result<Direction> {
+    let is_descending = match by.options.sort {
+        Some(ast::OrderBySort::Using(_)) => return Err(unsupported("ORDER BY with USING")),
+        ref sort => matches!(sort, Some(ast::OrderBySort::Desc)),
+    };
+    Ok(Direction { is_descending, nulls_first: by.options.nulls_first.unwrap_or(is_descending) })
+}
+
+impl Binder {
+    pub(super) fn arguments(&mut self, args: &[FunctionArg]) -> Result<Vec<Expr>> {
+        let bind = |arg: &FunctionArg| match arg {
+            FunctionArg::Unnamed(FunctionArgExpr::Expr(expr)) => self.expr(expr),
+            _ => Err(unsupported(format_args!("the argument {arg}"))),
+        };
+        args.iter().map(bind).collect()
+    }
+
+    pub(super) fn function(&mut self, function: &ast::Function) -> Result<Expr> {
+        let name = function_name(&function.name)?;
+        let list = match &function.args {
+            FunctionArguments::Subquery(query) if name == "array" => return self.collect(query),
+            FunctionArguments::None => return self.call(&name, Vec::new()),
+            FunctionArguments::List(list) if function.within_group.is_empty() => list,
+            _ => return Err(unsupported(function)),
+        };
+        match &function.over {
+            Some(ast::WindowType::WindowSpec(window)) if name == "row_number" && list.args.is_empty() => {
+                let window = (self.exprs(&window.partition_by)?, self.order(&window.order_by)?);
+                let computed = self.computed("window functions")?;
+                computed.windows.push(window);
+                return Ok(Expr::column(computed.id + 1, computed.windows.len() - 1, Type::INT8));
+            }
+            None if AGGREGATES.contains(&name.as_str()) => return self.aggregate(name, function, list),
+            None if function.filter.is_none()
+                && list.clauses.is_empty()
+                && list.duplicate_treatment.is_none() => {}
+            _ => return Err(unsupported(function)),
+        }
+        let args = self.arguments(&list.args)?;
+        match (name.as_str(), &args[..]) {
+            ("coalesce", [_, ..]) => {
+                self.unify("COALESCE", args).map(|(args, of)| Expr::new(Kind::Coalesce, args, of))
+            }
+            ("greatest" | "least", [_, ..]) => {
+                let (args, of) = self.unify(&name.to_uppercase(), args)?;
+                Ok(Expr { data_type: of, ..self.call(&name, args)? })
+            }
+            ("nullif", [value, other]) => {
+                let (again, value) = (self.copy(value)?, value.clone());
+                let (test, value) = (self.operator(again, "=", other.clone())?, self.settle(value)?);
+                let of = value.data_type;
+                Ok(Expr::new(Kind::Case, [test, Expr::constant(Value::Null, of), value], of))
+            }
+            ("pg_typeof", [value]) => self.cast(Expr::constant(value.data_type.0, Type::OID), Type::REGTYPE),
+            _ if SETS.contains(&name.as_str()) => {
+                let (array, element) = self.elements(&name, args)?;
+                let computed = self.computed("set-returning functions")?;
+                if array.reads().contains(&(computed.id + 2)) {
+                    return Err(unsupported("a set-returning function within another"));
+                }
+                computed.sets.push(array);
+                Ok(Expr::column(computed.id + 2, computed.sets.len() - 1, element))
+            }
+            _ => self.call(&name, args),
+        }
+    }
+
+    /// The rows of a function as an array, and the type of its elements. A plain function has one row.
+    pub(super) fn elements(&mut self, name: &str, args: Vec<Expr>) -> Result<(Expr, Type)> {
+        let call = self.call(name, args)?;
+        let of = call.data_type;
+        Ok(if SETS.contains(&name) {
+            (call, of)
+        } else {
+            (Expr::new(Kind::Array, [call], Type::ANYARRAY), of)
+        })
+    }
+
+    fn computed(&mut self, what: &str) -> Result<&mut Computed> {
+        let computed = self.scopes.last_mut().and_then(|scope| scope.computed.as_mut());
+        computed.ok_or_else(|| error("42803", format!("{what} are not allowed here")))
+    }
+
+    fn order(&mut self, order: &[ast::OrderByExpr]) -> Result<Vec<(Expr, Direction)>> {
+        order.iter().map(|by| Ok((self.expr(&by.expr)?, direction(by)?))).collect()
+    }
+
+    fn aggregate(
+        &mut self,
+        name: String,
+        function: &ast::Function,
+        list: &ast::FunctionArgumentList,
+    ) -> Result<Expr> {
+        // It is taken out of the scope meanwhile, so that an aggregate within this one is refused.
+        let mut computed = std::mem::take(self.computed("aggregate functions")?);
+        self.scopes.last_mut().into_iter().for_each(|scope| scope.computed = None);
+        let args = match &list.args[..] {
+            [FunctionArg::Unnamed(FunctionArgExpr::Wildcard)] if name == "count" => {
+                vec![Expr::constant(1, Type::INT4)]
+            }
+            args => self.arguments(args)?.into_iter().map(|arg| self.settle(arg)).collect::<Result<_>>()?,
+        };
+        let data_type = match (name.as_str(), &args.iter().map(|arg| arg.data_type).collect::<Vec<_>>()[..]) {
+            ("count", [_]) | ("sum", [Type::INT2 | Type::INT4]) => Some(Type::INT8),
+            ("min" | "max", [of]) => Some(if of.is_string() { Type::TEXT } else { *of }),
+            ("bool_and" | "every" | "bool_or", [Type::BOOL]) => Some(Type::BOOL),
+            ("array_agg", [of]) => of.array(),
+            ("string_agg", [of, separator]) if of.is_string() && separator.is_string() => Some(Type::TEXT),
+            _ => None,
+        };
+        let data_type = data_type.ok_or_else(|| no_function(&name, &args))?;
+        let order = match &list.clauses[..] {
+            [] => Vec::new(),
+            [FunctionArgumentClause::OrderBy(order)] => self.order(order)?,
+            _ => return Err(unsupported(function)),
+        };
+        let filter =
+            function.filter.as_ref().map(|filter| self.typed("FILTER", filter, Type::BOOL)).transpose()?;
+        let is_distinct = list.duplicate_treatment == Some(DuplicateTreatment::Distinct);
+        let column = Expr::column(computed.id, computed.aggregates.len(), data_type);
+        computed.aggregates.push(Aggregate { name, args, is_distinct, filter, order });
+        if let Some(scope) = self.scopes.last_mut() {
+            scope.computed = Some(computed);
+        }
+        Ok(column)
+    }
+
+    /// Calls the first function of that name that takes the arguments.
+    pub(super) fn call(&mut self, name: &str, args: Vec<Expr>) -> Result<Expr> {
+        let takes = |function: &&Function| {
+            let fits = |(place, arg): (usize, &Expr)| match function.argument(place) {
+                Some(Type::ANY) => true,
+                Some(Type::ANYARRAY) => arg.data_type.element().is_some(),
+                to => to.is_some_and(|to| arg.data_type.fits(to)),
+            };
+            function.is_called(name) && args.len() >= function.required && args.iter().enumerate().all(fits)
+        };
+        let function = functions().find(takes).ok_or_else(|| no_function(name, &args))?;
+        let first = args.first().map_or(Type::TEXT, |arg| arg.data_type);
+        let data_type = match function.result {
+            Type::ANYARRAY => first,
+            Type::ANYELEMENT => first.element().unwrap_or(first),
+            result => result,
+        };
+        let convert = |(place, arg)| match function.argument(place) {
+            Some(Type::ANY | Type::ANYARRAY) | None => self.settle(arg),
+            Some(to) => self.cast(arg, to),
+        };
+        Ok(Expr::new(
+            Kind::Call(function),
+            args.into_iter().enumerate().map(convert).collect::<Result<Vec<_>>>()?,
+            data_type,
+        ))
+    }
+}

@@ -1,0 +1,361 @@
+//! Binds expressions other than calls. Most forms of SQL become a few [kinds](Kind) and calls.
+
+use std::sync::Arc;
+
+use sqlparser::ast::{self, AccessExpr, BinaryOperator, CastKind, Expr as Ast, Subscript, UnaryOperator};
+
+use super::{Binder, computed};
+use crate::names::{column_name, fold, split};
+use crate::plan::{Expr, Kind, Query};
+use crate::{Error, Result, Type, Value, error, unsupported};
+
+const MAX_PARAMETERS: usize = 65_535;
+
+fn boolean(kind: Kind, args: impl Into<Vec<Expr>>) -> Expr {
+    Expr::new(kind, args, Type::BOOL)
+}
+
+fn no_operator(left: Type, operator: &str, right: Type) -> Error {
+    error("42883", format!("operator does not exist: {} {operator} {}", left.name(), right.name()))
+}
+
+fn array_of(element: Type) -> Result<Type> {
+    element.array().ok_or_else(|| unsupported(format_args!("an array of {}", element.name())))
+}
+
+fn number(digits: &str) -> Result<Expr> {
+    let number: i64 = digits.parse().map_err(|_| unsupported("a value of type numeric"))?;
+    Ok(Expr::constant(number, if i32::try_from(number).is_ok() { Type::INT4 } else { Type::INT8 }))
+}
+
+impl Binder {
+    pub(super) fn expr(&mut self, expr: &Ast) -> Result<Expr> {
+        // Chains of operators are the deep trees, so they pass by the large frame of `other`.
+        self.nested(|binder| match expr {
+            Ast::BinaryOp { left, op: op @ (BinaryOperator::And | BinaryOperator::Or), right } => {
+                let (name, kind) =
+                    if *op == BinaryOperator::And { ("AND", Kind::And) } else { ("OR", Kind::Or) };
+                Ok(boolean(
+                    kind,
+                    [binder.typed(name, left, Type::BOOL)?, binder.typed(name, right, Type::BOOL)?],
+                ))
+            }
+            Ast::BinaryOp { left, op, right } => {
+                let (left, right) = (binder.expr(left)?, binder.expr(right)?);
+                binder.operator(left, &op.to_string(), right)
+            }
+            _ => binder.other(expr),
+        })
+    }
+
+    pub(super) fn exprs<'a>(&mut self, exprs: impl IntoIterator<Item = &'a Ast>) -> Result<Vec<Expr>> {
+        exprs.into_iter().map(|expr| self.expr(expr)).collect()
+    }
+
+    fn other(&mut self, whole: &Ast) -> Result<Expr> {
+        match whole {
+            Ast::Identifier(ident) => match fold(ident).as_str() {
+                name @ ("current_schema" | "current_role") if ident.quote_style.is_none() => {
+                    self.call(name, Vec::new())
+                }
+                name => self.column(None, name),
+            },
+            Ast::CompoundIdentifier(idents) => self.path(&idents.iter().map(fold).collect::<Vec<_>>()),
+            Ast::CompoundFieldAccess { root, access_chain } => self.access(root, access_chain),
+            Ast::Value(value) => self.literal(&value.value),
+            Ast::Nested(expr) => self.expr(expr),
+            Ast::Collate { expr, collation } => match split(collation).1.as_str() {
+                "default" | "C" | "POSIX" => self.expr(expr),
+                name => {
+                    Err(error("42704", format!("collation \"{name}\" for encoding \"UTF8\" does not exist")))
+                }
+            },
+            Ast::Cast { kind: CastKind::Cast | CastKind::DoubleColon, expr, data_type, format: None } => {
+                self.written_cast(expr, data_type)
+            }
+            Ast::TypedString(typed) => self.written_cast(&Ast::Value(typed.value.clone()), &typed.data_type),
+            Ast::UnaryOp { op: UnaryOperator::Not, expr } => {
+                Ok(self.typed("NOT", expr, Type::BOOL)?.negated_if(true))
+            }
+            Ast::UnaryOp { op: op @ (UnaryOperator::Minus | UnaryOperator::Plus), expr } => match &**expr {
+                Ast::Value(ast::ValueWithSpan { value: ast::Value::Number(digits, _), .. }) => {
+                    number(&format!("{op}{digits}"))
+                }
+                _ => {
+                    let expr = self.expr(expr)?;
+                    self.operator(Expr::constant(0, Type::INT2), &op.to_string(), expr)
+                }
+            },
+            Ast::IsNull(expr) | Ast::IsNotNull(expr) => {
+                Ok(boolean(Kind::IsNull, [self.expr(expr)?]).negated_if(matches!(whole, Ast::IsNotNull(_))))
+            }
+            Ast::IsTrue(expr) | Ast::IsNotTrue(expr) | Ast::IsFalse(expr) | Ast::IsNotFalse(expr) => {
+                let test = self
+                    .typed("IS", expr, Type::BOOL)?
+                    .negated_if(matches!(whole, Ast::IsFalse(_) | Ast::IsNotFalse(_)));
+                let holds = boolean(Kind::Coalesce, [test, Expr::constant(false, Type::BOOL)]);
+                Ok(holds.negated_if(matches!(whole, Ast::IsNotTrue(_) | Ast::IsNotFalse(_))))
+            }
+            Ast::IsDistinctFrom(left, right) | Ast::IsNotDistinctFrom(left, right) => {
+                let (left, right) = (self.expr(left)?, self.expr(right)?);
+                let both = self.comparable(left, "=", right)?;
+                Ok(self.call("_is_same", both.into())?.negated_if(matches!(whole, Ast::IsDistinctFrom(..))))
+            }
+            Ast::Between { expr, negated, low, high } => {
+                let (value, low, high) = (self.expr(expr)?, self.expr(low)?, self.expr(high)?);
+                let again = self.copy(&value)?;
+                let both = [self.operator(value, ">=", low)?, self.operator(again, "<=", high)?];
+                Ok(boolean(Kind::And, both).negated_if(*negated))
+            }
+            Ast::InList { expr, list, negated } => {
+                let (value, list) = (self.expr(expr)?, self.exprs(list)?);
+                let both = |to: Type, item: &Expr| {
+                    to.common(item.data_type).ok_or_else(|| no_operator(to, "=", item.data_type))
+                };
+                let to = super::or_text(list.iter().try_fold(value.data_type, both)?);
+                let list = list.into_iter().map(|item| self.cast(item, to)).collect::<Result<Vec<_>>>()?;
+                Ok(self
+                    .any(value, "=", Expr::new(Kind::Array, list, array_of(to)?), false)?
+                    .negated_if(*negated))
+            }
+            Ast::InSubquery { expr, subquery, negated } => {
+                let (value, array) = (self.expr(expr)?, self.collect(subquery)?);
+                Ok(self.any(value, "=", array, false)?.negated_if(*negated))
+            }
+            Ast::AnyOp { left, compare_op, right, .. } | Ast::AllOp { left, compare_op, right } => {
+                let value = self.expr(left)?;
+                let array = if let Ast::Subquery(query) = &**right {
+                    self.collect(query)?
+                } else {
+                    self.expr(right)?
+                };
+                self.any(value, &compare_op.to_string(), array, matches!(whole, Ast::AllOp { .. }))
+            }
+            Ast::Like { negated, any: false, expr, pattern, escape_char }
+            | Ast::ILike { negated, any: false, expr, pattern, escape_char } => {
+                let args = self.exprs([&**expr, pattern].into_iter().chain(escape_char.as_deref()))?;
+                Ok(self
+                    .call(if matches!(whole, Ast::Like { .. }) { "~~" } else { "~~*" }, args)?
+                    .negated_if(*negated))
+            }
+            Ast::Case { operand, conditions, else_result, .. } => {
+                self.case(operand.as_deref(), conditions, else_result.as_deref())
+            }
+            Ast::Array(array) => {
+                let items = self.exprs(&array.elem)?;
+                let (items, element) = self.unify("ARRAY", items)?;
+                Ok(Expr::new(Kind::Array, items, array_of(element)?))
+            }
+            Ast::Exists { subquery, negated } => {
+                Ok(boolean(Kind::Exists(self.query(subquery)?), []).negated_if(*negated))
+            }
+            Ast::Subquery(query) => {
+                self.one_column(query).map(|(query, of)| Expr::new(Kind::Scalar(query), [], of))
+            }
+            Ast::Function(function) => self.function(function),
+            Ast::Position { expr, r#in } => self.written_call("strpos", [&**r#in, expr]),
+            Ast::Substring { expr, substring_from: Some(from), substring_for, .. } => self.written_call(
+                &column_name(whole),
+                [&**expr, from].into_iter().chain(substring_for.as_deref()),
+            ),
+            Ast::Trim { expr, trim_what, trim_characters, .. } => {
+                let args =
+                    [&**expr].into_iter().chain(trim_what.as_deref()).chain(trim_characters.iter().flatten());
+                self.written_call(&column_name(whole), args)
+            }
+            _ => Err(unsupported(whole)),
+        }
+    }
+
+    fn written_call<'a>(&mut self, name: &str, args: impl IntoIterator<Item = &'a Ast>) -> Result<Expr> {
+        let args = self.exprs(args)?;
+        self.call(name, args)
+    }
+
+    fn written_cast(&mut self, expr: &Ast, data_type: &ast::DataType) -> Result<Expr> {
+        let name = data_type.to_string();
+        let to = Type::named(&name).filter(|_| !name.contains('('));
+        let to = to.ok_or_else(|| unsupported(format_args!("type {name}")))?;
+        let expr = match (expr, to.element()) {
+            (Ast::Array(array), Some(element)) => {
+                let items = self.exprs(&array.elem)?.into_iter().map(|item| self.cast(item, element));
+                Expr::new(Kind::Array, items.collect::<Result<Vec<_>>>()?, array_of(element)?)
+            }
+            _ => self.expr(expr)?,
+        };
+        self.cast(expr, to)
+    }
+
+    fn literal(&mut self, value: &ast::Value) -> Result<Expr> {
+        match value {
+            ast::Value::Null => Ok(Expr::constant(Value::Null, Type::UNKNOWN)),
+            ast::Value::Boolean(is) => Ok(Expr::constant(*is, Type::BOOL)),
+            ast::Value::Number(digits, _) => number(digits),
+            ast::Value::SingleQuotedString(text)
+            | ast::Value::EscapedStringLiteral(text)
+            | ast::Value::UnicodeStringLiteral(text)
+            | ast::Value::DollarQuotedString(ast::DollarQuotedString { value: text, .. }) => {
+                Ok(Expr::constant(text.as_str(), Type::UNKNOWN))
+            }
+            ast::Value::Placeholder(name) => {
+                let number = name.strip_prefix('$').and_then(|digits| digits.parse().ok());
+                let number = number.filter(|number| (1..=MAX_PARAMETERS).contains(number));
+                let number = number.ok_or_else(|| error("42P02", format!("there is no parameter {name}")))?;
+                self.parameters.resize(self.parameters.len().max(number), Type::UNKNOWN);
+                Ok(Expr::new(Kind::Parameter(number - 1), [], computed(self.parameters[number - 1])?))
+            }
+            _ => Err(unsupported(value)),
+        }
+    }
+
+    fn path(&mut self, parts: &[String]) -> Result<Expr> {
+        let name = parts.last().map_or("", String::as_str);
+        self.column(parts.iter().rev().nth(1).map(String::as_str), name)
+    }
+
+    fn access(&mut self, root: &Ast, mut chain: &[AccessExpr]) -> Result<Expr> {
+        self.count(chain.len() * 1_000)?;
+        let mut expr = if let Ast::Identifier(first) = root {
+            let mut parts = vec![fold(first)];
+            while let [AccessExpr::Dot(Ast::Identifier(next)), rest @ ..] = chain {
+                parts.push(fold(next));
+                chain = rest;
+            }
+            self.path(&parts)?
+        } else {
+            self.expr(root)?
+        };
+        for access in chain {
+            expr = match access {
+                AccessExpr::Subscript(Subscript::Index { index }) => {
+                    let index = self.typed("a subscript", index, Type::INT8)?;
+                    self.call("_element", vec![expr, index])?
+                }
+                // The only records are those of `_pg_expandarray`, which takes arrays of integers here.
+                AccessExpr::Dot(Ast::Identifier(field)) if expr.data_type == Type::RECORD => {
+                    match fold(field).as_str() {
+                        "x" => self.call("_value", vec![expr])?,
+                        "n" => self.call("_number", vec![expr])?,
+                        name => {
+                            return Err(error(
+                                "42703",
+                                format!("could not identify column \"{name}\" in record data type"),
+                            ));
+                        }
+                    }
+                }
+                _ => return Err(unsupported(access)),
+            };
+        }
+        Ok(expr)
+    }
+
+    fn case(
+        &mut self,
+        operand: Option<&Ast>,
+        whens: &[ast::CaseWhen],
+        otherwise: Option<&Ast>,
+    ) -> Result<Expr> {
+        let operand = operand.map(|operand| self.expr(operand)).transpose()?;
+        let mut results = self.exprs(whens.iter().map(|when| &when.result).chain(otherwise))?;
+        results.resize(whens.len() + 1, Expr::constant(Value::Null, Type::UNKNOWN));
+        let (results, data_type) = self.unify("CASE", results)?;
+        let mut args = Vec::new();
+        for (place, result) in results.into_iter().enumerate() {
+            match (whens.get(place), &operand) {
+                (Some(when), Some(operand)) => {
+                    let (left, right) = (self.copy(operand)?, self.expr(&when.condition)?);
+                    args.push(self.operator(left, "=", right)?);
+                }
+                (Some(when), None) => args.push(self.typed("CASE/WHEN", &when.condition, Type::BOOL)?),
+                (None, _) => {}
+            }
+            args.push(result);
+        }
+        Ok(Expr::new(Kind::Case, args, data_type))
+    }
+
+    fn one_column(&mut self, query: &ast::Query) -> Result<(Arc<Query>, Type)> {
+        let query = self.query(query)?;
+        let [(_, data_type)] = query.columns[..] else {
+            return Err(error("42601", "subquery must return only one column"));
+        };
+        Ok((query, data_type))
+    }
+
+    /// `ARRAY(SELECT …)`
+    pub(super) fn collect(&mut self, query: &ast::Query) -> Result<Expr> {
+        let (query, element) = self.one_column(query)?;
+        Ok(Expr::new(Kind::Collect(query), [], array_of(element)?))
+    }
+
+    fn any(&mut self, value: Expr, operator: &str, array: Expr, is_all: bool) -> Result<Expr> {
+        let element = match array.data_type {
+            Type::UNKNOWN => super::or_text(value.data_type),
+            other => other
+                .element()
+                .ok_or_else(|| error("42809", "op ANY/ALL (array) requires array on right side"))?,
+        };
+        let id = self.id();
+        if operator == if is_all { "<>" } else { "=" } {
+            let to = value
+                .data_type
+                .common(element)
+                .ok_or_else(|| no_operator(value.data_type, operator, element))?;
+            let (value, array) = (self.cast(value, to)?, self.cast(array, array_of(to)?)?);
+            return Ok(
+                boolean(Kind::In(array.reads().is_empty().then_some(id)), [value, array]).negated_if(is_all)
+            );
+        }
+        let array = self.cast(array, array_of(element)?)?;
+        let test = self.operator(value, operator, Expr::column(id, 0, element))?;
+        Ok(boolean(Kind::Any(id), [array, test.negated_if(is_all)]).negated_if(is_all))
+    }
+
+    fn comparable(&mut self, left: Expr, operator: &str, right: Expr) -> Result<[Expr; 2]> {
+        let to = left.data_type.common(right.data_type).filter(|to| *to != Type::JSON);
+        let to = super::or_text(to.ok_or_else(|| no_operator(left.data_type, operator, right.data_type))?);
+        // Values of one family compare as they are, and a cast for each row would cost time.
+        let mut side = |expr: Expr| {
+            let from = expr.data_type;
+            let is_alike = (from.is_string() && to.is_string()) || (from.is_integer() && to.is_integer());
+            if is_alike { Ok(expr) } else { self.cast(expr, to) }
+        };
+        Ok([side(left)?, side(right)?])
+    }
+
+    pub(super) fn operator(&mut self, left: Expr, operator: &str, right: Expr) -> Result<Expr> {
+        let (a, b) = (left.data_type, right.data_type);
+        let missing = || no_operator(a, operator, b);
+        match operator {
+            "=" | "<>" | "<" | "<=" | ">" | ">=" => {
+                let outcomes = ['<', '=', '>'].map(|sign| operator.contains(sign));
+                Ok(boolean(Kind::Compare(outcomes), self.comparable(left, operator, right)?))
+            }
+            "+" | "-" | "*" | "/" | "%" | "&" | "|" => {
+                let to = a.common(b).filter(|to| to.is_integer()).ok_or_else(missing)?;
+                let sign = operator.chars().next().unwrap_or_default();
+                Ok(Expr::new(Kind::Arithmetic(sign), [self.cast(left, to)?, self.cast(right, to)?], to))
+            }
+            "||" if a.element().or(b.element()).is_some() => {
+                let as_array = |expr: Expr| match expr.data_type {
+                    of if of == Type::UNKNOWN || of.element().is_some() => Ok(expr),
+                    of => Ok(Expr::new(Kind::Array, [expr], array_of(of)?)),
+                };
+                let (both, _) =
+                    self.unify("||", vec![as_array(left)?, as_array(right)?]).map_err(|_| missing())?;
+                self.call("array_cat", both)
+            }
+            "||" if a.fits(Type::TEXT) || b.fits(Type::TEXT) => {
+                let both = vec![self.cast(left, Type::TEXT)?, self.cast(right, Type::TEXT)?];
+                self.call("textcat", both)
+            }
+            "~" | "~*" | "~~" | "~~*" | "!~" | "!~*" | "!~~" | "!~~*" => {
+                let matches =
+                    self.call(operator.trim_start_matches('!'), vec![left, right]).map_err(|_| missing())?;
+                Ok(matches.negated_if(operator.starts_with('!')))
+            }
+            _ => Err(missing()),
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Binds `FROM` to a flat list of tables. Inner joins give their conditions to `WHERE`; a left join keeps its own.
+
+use sqlparser::ast::{self, JoinConstraint, JoinOperator, TableAlias, TableFactor};
+
+use super::call::function_name;
+use super::{Binder, Named, With, columns_of};
+use crate::names::{fold, split};
+use crate::plan::{Expr, Ids, Kind, Source};
+use crate::tables::{self, Store};
+use crate::{Result, Type, error, unsupported};
+
+const MAX_TABLES: usize = 64;
+
+pub(super) struct Item {
+    pub(super) id: usize,
+    pub(super) source: Source,
+    /// The registers that its rows depend on.
+    pub(super) needs: Ids,
+    /// The conditions of its left join.
+    pub(super) on: Option<Vec<Expr>>,
+}
+
+#[derive(Default)]
+pub(super) struct Joined {
+    pub(super) items: Vec<Item>,
+    pub(super) conditions: Vec<Expr>,
+}
+
+/// Makes a column of a table's definition read this register.
+fn moved(expr: &Expr, id: usize) -> Expr {
+    let kind =
+        if let Kind::Column(_, place) = expr.kind { Kind::Column(id, place) } else { expr.kind.clone() };
+    Expr::new(kind, expr.args.iter().map(|arg| moved(arg, id)).collect::<Vec<_>>(), expr.data_type)
+}
+
+pub(super) fn rename<T>(columns: &mut [(String, T)], alias: &TableAlias) -> Result<()> {
+    let (has, named) = (columns.len(), alias.columns.len());
+    if named > has {
+        let message = format!(
+            "table \"{}\" has {has} columns available but {named} columns specified",
+            fold(&alias.name)
+        );
+        return Err(error("42P10", message));
+    }
+    columns.iter_mut().zip(&alias.columns).for_each(|(column, new)| column.0 = fold(&new.name));
+    Ok(())
+}
+
+impl Binder {
+    pub(super) fn declare(
+        &mut self,
+        name: &str,
+        alias: &Option<TableAlias>,
+        mut columns: Vec<(String, Expr)>,
+    ) -> Result<()> {
+        let name = alias.as_ref().map_or(name.to_owned(), |alias| fold(&alias.name));
+        alias.iter().try_for_each(|alias| rename(&mut columns, alias))?;
+        self.count(columns.len())?;
+        if !name.is_empty() && self.tables().iter().any(|table| table.name == name) {
+            return Err(error("42712", format!("table name \"{name}\" specified more than once")));
+        }
+        if let Some(scope) = self.scopes.last_mut() {
+            scope.tables.push(Named { name, columns, merged: Vec::new() });
+        }
+        Ok(())
+    }
+
+    pub(super) fn joins(&mut self, table: &ast::TableWithJoins, joined: &mut Joined) -> Result<()> {
+        let first = self.tables().len();
+        self.factor(&table.relation, joined)?;
+        for join in &table.joins {
+            let (constraint, is_left) = match &join.join_operator {
+                JoinOperator::Join(on) | JoinOperator::Inner(on) | JoinOperator::CrossJoin(on) => (on, false),
+                JoinOperator::Left(on) | JoinOperator::LeftOuter(on) => (on, true),
+                _ => return Err(unsupported("a join other than an inner, cross or left one")),
+            };
+            let before = joined.items.len();
+            self.factor(&join.relation, joined)?;
+            let is_single = joined.items.len() == before + 1;
+            let conditions = match constraint {
+                JoinConstraint::None => Vec::new(),
+                JoinConstraint::On(on) => vec![self.typed("JOIN/ON", on, Type::BOOL)?],
+                JoinConstraint::Using(names) if is_single => {
+                    names.iter().map(|name| self.using(first, split(name).1)).collect::<Result<_>>()?
+                }
+                _ => return Err(unsupported(join)),
+            };
+            match joined.items.last_mut() {
+                _ if !is_left => joined.conditions.extend(conditions),
+                Some(item) if is_single => item.on = Some(conditions),
+                _ => return Err(unsupported("a join on the right side of a left join")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares a column of the last table with that of the tables from `first` on.
+    fn using(&mut self, first: usize, name: String) -> Result<Expr> {
+        let find = |tables: &[Named]| {
+            let found = tables.iter().flat_map(|table| &table.columns).find(|(column, _)| *column == name);
+            let missing =
+                || error("42703", format!("column \"{name}\" specified in USING clause does not exist"));
+            found.map(|(_, expr)| expr.clone()).ok_or_else(missing)
+        };
+        let (left, right) = self.tables().split_at(self.tables().len() - 1);
+        let (left, right) = (find(&left[first..])?, find(right)?);
+        if let Some(table) = self.scopes.last_mut().and_then(|scope| scope.tables.last_mut()) {
+            table.merged.push(name);
+        }
+        self.operator(left, "=", right)
+    }
+
+    fn factor(&mut self, factor: &TableFactor, joined: &mut Joined) -> Result<()> {
+        if joined.items.len() >= MAX_TABLES {
+            return Err(error(
+                "54000",
+                format!("a query of the catalog can join at most {MAX_TABLES} tables"),
+            ));
+        }
+        let id = self.id();
+        let source = match factor {
+            TableFactor::NestedJoin { table_with_joins, alias: None } => {
+                return self.joins(table_with_joins, joined);
+            }
+            TableFactor::Table { name, alias, args: None, sample: None, .. } => {
+                self.table(id, split(name), alias)?
+            }
+            TableFactor::Table {
+                name,
+                alias,
+                args: Some(ast::TableFunctionArgs { args, .. }),
+                with_ordinality,
+                ..
+            }
+            | TableFactor::Function { name, alias, args, with_ordinality, .. } => {
+                match function_name(name)?.as_str() {
+                    name @ "pg_get_keywords" => {
+                        self.declare(name, alias, columns_of(id, &[("word".to_owned(), Type::TEXT)]))?;
+                        Source::Store(Store::Keywords)
+                    }
+                    name => {
+                        let args = self.arguments(args)?;
+                        self.table_function(id, name, args, alias, *with_ordinality)?
+                    }
+                }
+            }
+            TableFactor::UNNEST { alias, array_exprs, with_ordinality, with_offset: false, .. } => {
+                let args = self.exprs(array_exprs)?;
+                self.table_function(id, "unnest", args, alias, *with_ordinality)?
+            }
+            TableFactor::Derived { lateral, subquery, alias, sample: None } => {
+                let hidden = if *lateral { None } else { self.scopes.pop() };
+                let query = self.query(subquery)?;
+                self.scopes.extend(hidden);
+                self.declare("", alias, columns_of(id, &query.columns))?;
+                Source::Query(query)
+            }
+            _ => return Err(unsupported(factor)),
+        };
+        let needs = match &source {
+            Source::Store(_) => Ids::new(),
+            Source::Query(query) => query.outer.clone(),
+            Source::Work(work) => Ids::from([*work]),
+            Source::Elements(array) => array.reads(),
+        };
+        self.read.extend(&needs);
+        joined.items.push(Item { id, source, needs, on: None });
+        Ok(())
+    }
+
+    fn table(
+        &mut self,
+        id: usize,
+        (schema, name): (Option<String>, String),
+        alias: &Option<TableAlias>,
+    ) -> Result<Source> {
+        if let Some((_, columns, with)) =
+            self.withs.iter().rev().find(|with| schema.is_none() && with.0 == name).cloned()
+        {
+            self.declare(&name, alias, columns_of(id, &columns))?;
+            return Ok(match with {
+                With::Query(query) => Source::Query(query),
+                With::Work(work) => Source::Work(work),
+            });
+        }
+        let Some(table) = tables::find(schema.as_deref().unwrap_or("pg_catalog"), &name) else {
+            let schema = schema.map(|schema| schema + ".").unwrap_or_default();
+            return Err(error("42P01", format!("relation \"{schema}{name}\" does not exist")));
+        };
+        let column = |(name, expr): &(String, Expr)| match expr.kind {
+            Kind::Column(..) => (name.clone(), moved(expr, id)),
+            _ => (name.clone(), Expr::new(Kind::IfRow(id), [moved(expr, id)], expr.data_type)),
+        };
+        self.declare(
+            &name,
+            alias,
+            table.columns.as_ref().map_err(Clone::clone)?.iter().map(column).collect(),
+        )?;
+        Ok(Source::Store(table.store))
+    }
+
+    fn table_function(
+        &mut self,
+        id: usize,
+        name: &str,
+        args: Vec<Expr>,
+        alias: &Option<TableAlias>,
+        is_numbered: bool,
+    ) -> Result<Source> {
+        let (array, element) = self.elements(name, args)?;
+        let mut columns = match element {
+            Type::RECORD => vec![("x".to_owned(), Type::INT8), ("n".to_owned(), Type::INT4)],
+            _ => vec![(alias.as_ref().map_or(name.to_owned(), |alias| fold(&alias.name)), element)],
+        };
+        columns.extend(is_numbered.then(|| ("ordinality".to_owned(), Type::INT8)));
+        self.declare(name, alias, columns_of(id, &columns))?;
+        Ok(Source::Elements(array))
+    }
+}

@@ -1,0 +1,223 @@
+//! Binding: from the syntax tree to a [plan](crate::plan). This file has the scopes of names and the coercions.
+
+mod call;
+mod expr;
+mod from;
+mod joins;
+mod query;
+
+use std::sync::Arc;
+
+use sqlparser::ast;
+
+use crate::plan::{Computed, Expr, Kind, Query};
+use crate::{Prepared, Result, Type, Value, error, parse, unsupported};
+
+const MAX_DEPTH: usize = 1_000;
+/// How many nodes may be copied: `*`, `BETWEEN` and `CASE x` could make a short text a huge tree.
+const MAX_COPIED: usize = 500_000;
+
+/// A table in `FROM`, as names see it.
+struct Named {
+    name: String,
+    columns: Vec<(String, Expr)>,
+    /// The columns that `USING` has merged into those of an earlier table.
+    merged: Vec<String>,
+}
+
+#[derive(Default)]
+struct Scope {
+    tables: Vec<Named>,
+    /// There while the clauses are bound that may have aggregates.
+    computed: Option<Computed>,
+}
+
+/// What a name of `WITH` stands for.
+#[derive(Clone)]
+enum With {
+    Query(Arc<Query>),
+    Work(usize),
+}
+
+#[derive(Default)]
+struct Binder {
+    ids: usize,
+    depth: usize,
+    copied: usize,
+    parameters: Vec<Type>,
+    scopes: Vec<Scope>,
+    withs: Vec<(String, Vec<(String, Type)>, With)>,
+    /// Each register that was read so far. It tells which of them a subquery depends on.
+    read: Vec<usize>,
+}
+
+pub(crate) fn prepare(query: &ast::Query, given: &[Type]) -> Result<Prepared> {
+    let parameters = given.iter().map(|given| if given.0 == 0 { Type::UNKNOWN } else { *given }).collect();
+    let mut binder = Binder { parameters, ..Binder::default() };
+    let query = binder.query(query)?;
+    let parameters = binder.parameters.into_iter().map(or_text).collect();
+    Ok(Prepared { columns: query.columns.clone(), parameters, query, ids: binder.ids })
+}
+
+/// Binds the columns of one of the [tables](crate::tables).
+pub(crate) fn definition(stored: &str, columns: &str) -> Result<Vec<(String, Expr)>> {
+    let declared = |text: &str| {
+        let (name, data_type) = text.trim().split_once(' ').unwrap_or_default();
+        Type::named(data_type).map(|data_type| (name.to_owned(), data_type)).ok_or_else(|| unsupported(text))
+    };
+    let mut binder = Binder { scopes: vec![Scope::default()], ..Binder::default() };
+    let stored = stored.split(';').map(declared).collect::<Result<Vec<_>>>()?;
+    binder.declare("", &None, columns_of(0, &stored))?;
+    let column = |text: &str| {
+        let (head, formula) = text.split_once('=').unwrap_or((text, ""));
+        let (name, data_type) = declared(head)?;
+        let expr = match formula {
+            "" => binder.column(None, &name).unwrap_or(Expr::constant(Value::Null, Type::UNKNOWN)),
+            _ => binder.expr(&parse::expression(formula)?)?,
+        };
+        Ok((name, binder.cast(expr, data_type)?))
+    };
+    columns.split(';').map(column).collect()
+}
+
+fn columns_of(id: usize, columns: &[(String, Type)]) -> Vec<(String, Expr)> {
+    columns
+        .iter()
+        .enumerate()
+        .map(|(place, (name, of))| (name.clone(), Expr::column(id, place, *of)))
+        .collect()
+}
+
+fn or_text(data_type: Type) -> Type {
+    if data_type == Type::UNKNOWN { Type::TEXT } else { data_type }
+}
+
+fn common(what: &str, types: impl IntoIterator<Item = Type>) -> Result<Type> {
+    let both = |a: Type, b: Type| {
+        a.common(b).ok_or_else(|| {
+            error("42804", format!("{what} types {} and {} cannot be matched", a.name(), b.name()))
+        })
+    };
+    types.into_iter().try_fold(Type::UNKNOWN, both)
+}
+
+impl Binder {
+    fn id(&mut self) -> usize {
+        self.ids += 1;
+        self.ids - 1
+    }
+
+    fn nested<T>(&mut self, bind: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        if self.depth >= MAX_DEPTH {
+            return Err(error("54001", "stack depth limit exceeded"));
+        }
+        self.depth += 1;
+        let bound = bind(self);
+        self.depth -= 1;
+        bound
+    }
+
+    fn count(&mut self, nodes: usize) -> Result<()> {
+        self.copied += nodes;
+        if self.copied > MAX_COPIED { Err(error("54001", "the statement is too complex")) } else { Ok(()) }
+    }
+
+    fn copy(&mut self, expr: &Expr) -> Result<Expr> {
+        self.count(expr.size())?;
+        self.read.extend(expr.reads());
+        Ok(expr.clone())
+    }
+
+    fn tables(&self) -> &[Named] {
+        self.scopes.last().map_or(&[], |scope| &scope.tables)
+    }
+
+    fn column(&mut self, table: Option<&str>, name: &str) -> Result<Expr> {
+        for scope in self.scopes.iter().rev() {
+            let tables = || scope.tables.iter().filter(|named| table.is_none_or(|table| named.name == table));
+            let mut found = tables()
+                .filter(|named| table.is_some() || !named.merged.iter().any(|merged| merged == name))
+                .flat_map(|named| &named.columns)
+                .filter(|(column, _)| column == name);
+            match (found.next(), found.next(), table) {
+                (Some((_, expr)), None, _) => return self.copy(&expr.clone()),
+                (Some(_), Some(_), _) => {
+                    return Err(error("42702", format!("column reference \"{name}\" is ambiguous")));
+                }
+                (None, _, Some(table)) if tables().next().is_some() => {
+                    return Err(error("42703", format!("column {table}.{name} does not exist")));
+                }
+                _ => {}
+            }
+        }
+        Err(table.map_or_else(|| error("42703", format!("column \"{name}\" does not exist")), missing_table))
+    }
+
+    /// Converts as `CAST` does. A literal or a parameter of no type yet takes this one.
+    fn cast(&mut self, mut expr: Expr, to: Type) -> Result<Expr> {
+        if let (Kind::Parameter(place), Type::UNKNOWN) = (&expr.kind, expr.data_type) {
+            let parameter = &mut self.parameters[*place];
+            if *parameter == Type::UNKNOWN {
+                *parameter = to;
+            }
+            expr.data_type = computed(*parameter)?;
+        }
+        let from = expr.data_type;
+        match &expr.kind {
+            _ if from == to => Ok(expr),
+            Kind::Constant(Value::Null) => Ok(Expr::constant(Value::Null, to)),
+            Kind::Constant(Value::Text(text))
+                if from == Type::UNKNOWN && !to.is_reg() && to.element().is_none() =>
+            {
+                Ok(Expr::constant(Value::read(text, to)?, to))
+            }
+            _ if can_cast(from, computed(to)?) => Ok(Expr::new(Kind::Cast, [expr], to)),
+            _ => Err(error("42846", format!("cannot cast type {} to {}", from.name(), to.name()))),
+        }
+    }
+
+    /// Makes text of what has no type yet.
+    fn settle(&mut self, expr: Expr) -> Result<Expr> {
+        let data_type = or_text(expr.data_type);
+        self.cast(expr, data_type)
+    }
+
+    /// Converts all to their common type.
+    fn unify(&mut self, what: &str, exprs: Vec<Expr>) -> Result<(Vec<Expr>, Type)> {
+        let to = or_text(common(what, exprs.iter().map(|expr| expr.data_type))?);
+        Ok((exprs.into_iter().map(|expr| self.cast(expr, to)).collect::<Result<_>>()?, to))
+    }
+
+    /// Binds the argument of a clause that takes one type.
+    fn typed(&mut self, what: &str, expr: &ast::Expr, to: Type) -> Result<Expr> {
+        let expr = self.expr(expr)?;
+        if !expr.data_type.fits(to) {
+            let (to, from) = (to.name(), expr.data_type.name());
+            return Err(error("42804", format!("argument of {what} must be type {to}, not type {from}")));
+        }
+        self.cast(expr, to)
+    }
+}
+
+fn missing_table(name: &str) -> crate::Error {
+    error("42P01", format!("missing FROM-clause entry for table \"{name}\""))
+}
+
+fn computed(data_type: Type) -> Result<Type> {
+    let is_computed = data_type.is_computed() || data_type == Type::UNKNOWN;
+    if is_computed {
+        Ok(data_type)
+    } else {
+        Err(unsupported(format_args!("a value of type {}", data_type.name())))
+    }
+}
+
+fn can_cast(from: Type, to: Type) -> bool {
+    let is_number = |it: Type| it.is_integer() || it.is_float();
+    match (from.element(), to.element()) {
+        (Some(from), Some(to)) => can_cast(from, to),
+        _ if from.fits(to) || from.is_string() || to.is_string() => true,
+        _ if is_number(from) && is_number(to) || from.is_oid() && to.is_integer() => true,
+        _ => matches!((from, to), (Type::BOOL, Type::INT4) | (Type::INT4, Type::BOOL)),
+    }
+}

@@ -1,0 +1,389 @@
+//! Binds queries: `WITH`, `SELECT`, `VALUES`, and the operations on sets.
+
+use std::sync::Arc;
+
+use sqlparser::ast::{
+    self, Distinct, GroupByExpr, LimitClause, SelectItem, SetExpr, SetOperator, SetQuantifier,
+};
+
+use super::call::direction;
+use super::from::{Item, Joined, rename};
+use super::{Binder, Scope, With, columns_of, common, joins, missing_table, or_text};
+use crate::names::{column_name, fold, split};
+use crate::plan::{Body, Computed, Expr, Ids, Kind, Query, Select, Source};
+use crate::{Result, Type, error, unsupported};
+
+const MAX_COLUMNS: usize = 1_664;
+
+type Columns = Vec<(String, Type)>;
+
+/// The clauses that follow a query's body.
+#[derive(Default, Clone, Copy)]
+struct Tail<'a> {
+    order: &'a [ast::OrderByExpr],
+    offset: Option<&'a ast::Expr>,
+    limit: Option<&'a ast::Expr>,
+}
+
+impl Binder {
+    pub(super) fn query(&mut self, query: &ast::Query) -> Result<Arc<Query>> {
+        let query = self.untyped(query)?;
+        self.settled(query)
+    }
+
+    fn settled(&mut self, query: Query) -> Result<Arc<Query>> {
+        let types: Vec<_> = query.columns.iter().map(|column| or_text(column.1)).collect();
+        self.converted(query, &types)
+    }
+
+    /// Gives a body its id, and notes which registers from before it reads.
+    fn finish(&mut self, bind: impl FnOnce(&mut Self) -> Result<(Columns, Body)>) -> Result<Query> {
+        let (id, mark) = (self.id(), self.read.len());
+        let (columns, body) = self.nested(bind)?;
+        let outer: Ids = self.read.drain(mark..).filter(|read| *read < id).collect();
+        self.read.extend(&outer);
+        Ok(Query { id, outer, columns, body })
+    }
+
+    /// A query whose literals may have no type yet, since the other side of a `UNION` can give them one.
+    fn untyped(&mut self, query: &ast::Query) -> Result<Query> {
+        let mut tail = Tail::default();
+        match &query.order_by {
+            Some(ast::OrderBy { kind: ast::OrderByKind::Expressions(order), .. }) => tail.order = order,
+            Some(order) => return Err(unsupported(order)),
+            None => {}
+        }
+        match &query.limit_clause {
+            Some(LimitClause::LimitOffset { limit, offset, .. }) => {
+                (tail.limit, tail.offset) = (limit.as_ref(), offset.as_ref().map(|offset| &offset.value));
+            }
+            Some(limit) => return Err(unsupported(limit)),
+            None => {}
+        }
+        let one = ast::Expr::value(ast::Value::Number("1".to_owned(), false));
+        match &query.fetch {
+            Some(fetch) if fetch.with_ties || fetch.percent => return Err(unsupported(fetch)),
+            Some(fetch) => tail.limit = fetch.quantity.as_ref().or(Some(&one)),
+            None => {}
+        }
+        let withs = self.withs.len();
+        if let Some(with) = &query.with {
+            with.cte_tables.iter().try_for_each(|cte| self.with(cte, with.recursive))?;
+        }
+        let bound = self.body(&query.body, tail);
+        self.withs.truncate(withs);
+        bound
+    }
+
+    fn with(&mut self, cte: &ast::Cte, is_recursive: bool) -> Result<()> {
+        let ast::Query { with, order_by, limit_clause, fetch, .. } = &*cte.query;
+        let is_bare = with.is_none() && order_by.is_none() && limit_clause.is_none() && fetch.is_none();
+        let query = match &*cte.query.body {
+            SetExpr::SetOperation { left, op: SetOperator::Union, set_quantifier, right }
+                if is_recursive && is_bare =>
+            {
+                Arc::new(self.finish(|binder| {
+                    let (work, left) = (binder.id(), binder.body(left, Tail::default())?);
+                    let left = binder.settled(left)?;
+                    let mut columns = left.columns.clone();
+                    rename(&mut columns, &cte.alias)?;
+                    binder.withs.push((fold(&cte.alias.name), columns.clone(), With::Work(work)));
+                    let right = binder.body(right, Tail::default())?;
+                    binder.withs.pop();
+                    let types = set_types("UNION", &columns, &right.columns)?;
+                    if !types.iter().zip(&columns).all(|(overall, column)| overall.fits(column.1)) {
+                        return Err(error(
+                            "42804",
+                            "the terms of a recursive query have columns of different types",
+                        ));
+                    }
+                    let right = binder
+                        .converted(right, &columns.iter().map(|column| column.1).collect::<Vec<_>>())?;
+                    let (is_all, work) = (
+                        *set_quantifier == SetQuantifier::All,
+                        Some(work).filter(|id| right.outer.contains(id)),
+                    );
+                    Ok((columns, Body::Set { operator: SetOperator::Union, is_all, left, right, work }))
+                })?)
+            }
+            _ => self.query(&cte.query)?,
+        };
+        let mut columns = query.columns.clone();
+        rename(&mut columns, &cte.alias)?;
+        self.withs.push((fold(&cte.alias.name), columns, With::Query(query)));
+        Ok(())
+    }
+
+    fn body(&mut self, body: &SetExpr, tail: Tail) -> Result<Query> {
+        let query = match body {
+            SetExpr::Select(select) => return self.finish(|binder| binder.select(select, tail)),
+            SetExpr::Query(query) => self.untyped(query)?,
+            SetExpr::Values(values) => self.finish(|binder| binder.values(values))?,
+            SetExpr::SetOperation { left, op, set_quantifier, right } => self.finish(|binder| {
+                let (left, right) =
+                    (binder.body(left, Tail::default())?, binder.body(right, Tail::default())?);
+                let is_all = *set_quantifier == SetQuantifier::All;
+                if is_all && *op != SetOperator::Union {
+                    return Err(unsupported(format_args!("{op} ALL")));
+                }
+                let types = set_types(&op.to_string(), &left.columns, &right.columns)?;
+                let (left, right) = (binder.converted(left, &types)?, binder.converted(right, &types)?);
+                Ok((left.columns.clone(), Body::Set { operator: *op, is_all, left, right, work: None }))
+            })?,
+            _ => return Err(unsupported("a statement that is no query")),
+        };
+        if tail.order.is_empty() && tail.limit.or(tail.offset).is_none() {
+            return Ok(query);
+        }
+        let query = self.settled(query)?;
+        self.around(query, tail)
+    }
+
+    /// `SELECT * FROM query`, with the clauses that follow.
+    fn around(&mut self, query: Arc<Query>, tail: Tail) -> Result<Query> {
+        self.finish(|binder| {
+            let id = binder.id();
+            let outputs = columns_of(id, &query.columns);
+            binder.read.extend(&query.outer);
+            binder.scopes.push(Scope::default());
+            binder.declare("", &None, outputs.clone())?;
+            let item = Item { id, needs: query.outer.clone(), source: Source::Query(query), on: None };
+            let (_, steps) = joins::plan(Joined { items: vec![item], conditions: Vec::new() });
+            binder.start_computed();
+            binder.end_select(Select { steps, ..Select::default() }, outputs, None, tail)
+        })
+    }
+
+    fn converted(&mut self, mut query: Query, types: &[Type]) -> Result<Arc<Query>> {
+        let differing = || query.columns.iter().zip(types).filter(|(column, to)| column.1 != **to);
+        if differing().next().is_none() {
+            return Ok(Arc::new(query));
+        }
+        if !matches!(query.body, Body::Select(_)) {
+            query = self.around(Arc::new(query), Tail::default())?;
+        }
+        if let Body::Select(select) = &mut query.body {
+            for ((output, column), to) in select.outputs.iter_mut().zip(&mut query.columns).zip(types) {
+                (*output, column.1) = (self.cast(output.clone(), *to)?, *to);
+            }
+        }
+        Ok(Arc::new(query))
+    }
+
+    fn values(&mut self, values: &ast::Values) -> Result<(Columns, Body)> {
+        self.scopes.push(Scope::default());
+        let rows = values.rows.iter().map(|row| self.exprs(&row.content)).collect::<Result<Vec<_>>>()?;
+        self.scopes.pop();
+        let width = rows.first().map_or(0, Vec::len);
+        if rows.iter().any(|row| row.len() != width) {
+            return Err(error("42601", "VALUES lists must all be the same length"));
+        }
+        check_width(width)?;
+        let column = |place: usize| {
+            Ok((
+                format!("column{}", place + 1),
+                or_text(common("VALUES", rows.iter().map(|row| row[place].data_type))?),
+            ))
+        };
+        let columns = (0..width).map(column).collect::<Result<Columns>>()?;
+        let convert =
+            |row: Vec<Expr>| row.into_iter().zip(&columns).map(|(expr, to)| self.cast(expr, to.1)).collect();
+        let rows = rows.into_iter().map(convert).collect::<Result<_>>()?;
+        Ok((columns, Body::Values(rows)))
+    }
+
+    fn start_computed(&mut self) {
+        if let Some(scope) = self.scopes.last_mut() {
+            scope.computed = Some(Computed { id: self.ids, ..Computed::default() });
+        }
+        self.ids += 3;
+    }
+
+    fn select(&mut self, select: &ast::Select, tail: Tail) -> Result<(Columns, Body)> {
+        let is_plain = select.into.is_none() && select.top.is_none() && select.qualify.is_none();
+        let keys = match &select.group_by {
+            GroupByExpr::Expressions(keys, modifiers) if is_plain && modifiers.is_empty() => keys,
+            _ => return Err(unsupported("this form of SELECT")),
+        };
+        self.scopes.push(Scope::default());
+        let mut joined = Joined::default();
+        select.from.iter().try_for_each(|table| self.joins(table, &mut joined))?;
+        if let Some(condition) = &select.selection {
+            joined.conditions.push(self.typed("WHERE", condition, Type::BOOL)?);
+        }
+        self.start_computed();
+        let mut outputs = Vec::new();
+        for item in &select.projection {
+            self.output(item, &mut outputs)?;
+            check_width(outputs.len())?;
+        }
+        let mut group_by = Vec::new();
+        for key in keys {
+            // Here a column of a table comes before an output of the same name.
+            let is_input =
+                matches!(key, ast::Expr::Identifier(name) if self.column(None, &fold(name)).is_ok());
+            group_by.push(match output_place("GROUP BY", key, &outputs)? {
+                Some(place) if !is_input => self.copy(&outputs[place].1)?,
+                _ => self.expr(key)?,
+            });
+        }
+        let having =
+            select.having.as_ref().map(|having| self.typed("HAVING", having, Type::BOOL)).transpose()?;
+        let (guards, steps) = joins::plan(joined);
+        let group_by = (!group_by.is_empty() || having.is_some()).then_some(group_by);
+        self.end_select(
+            Select { guards, steps, group_by, having, ..Select::default() },
+            outputs,
+            select.distinct.as_ref(),
+            tail,
+        )
+    }
+
+    fn output(&mut self, item: &SelectItem, outputs: &mut Vec<(String, Expr)>) -> Result<()> {
+        let table = match item {
+            SelectItem::UnnamedExpr(expr) => {
+                return self.expr(expr).map(|bound| outputs.push((column_name(expr), bound)));
+            }
+            SelectItem::ExprWithAlias { expr, alias } => {
+                return self.expr(expr).map(|bound| outputs.push((fold(alias), bound)));
+            }
+            SelectItem::Wildcard(_) => None,
+            SelectItem::QualifiedWildcard(ast::SelectItemQualifiedWildcardKind::ObjectName(name), _) => {
+                Some(split(name).1)
+            }
+            _ => return Err(unsupported(item)),
+        };
+        let before = outputs.len();
+        for named in
+            self.tables().iter().filter(|named| table.as_ref().is_none_or(|table| named.name == *table))
+        {
+            if table.is_none() && !named.merged.is_empty() {
+                return Err(unsupported("* of a join with USING"));
+            }
+            outputs.extend(named.columns.iter().cloned());
+        }
+        if outputs.len() == before {
+            return Err(table
+                .as_deref()
+                .map_or(error("42601", "SELECT * with no tables specified is not valid"), missing_table));
+        }
+        self.count(outputs.len() - before)
+    }
+
+    /// Binds what follows the outputs, and leaves the scope.
+    fn end_select(
+        &mut self,
+        mut select: Select,
+        outputs: Vec<(String, Expr)>,
+        distinct: Option<&Distinct>,
+        tail: Tail,
+    ) -> Result<(Columns, Body)> {
+        let width = outputs.len();
+        let mut all: Vec<_> = outputs.iter().map(|(_, expr)| expr.clone()).collect();
+        let mut place = |binder: &mut Self, what: &str, key: &ast::Expr| {
+            if let Some(place) = output_place(what, key, &outputs)? {
+                return Ok(place);
+            }
+            let expr = binder.expr(key)?;
+            let place = all.iter().position(|output| *output == expr).unwrap_or(all.len());
+            all.extend((place == all.len()).then_some(expr));
+            check_width(all.len()).map(|()| place)
+        };
+        for by in tail.order {
+            select.order.push((place(self, "ORDER BY", &by.expr)?, direction(by)?));
+        }
+        select.distinct = match distinct {
+            Some(Distinct::Distinct) if select.order.iter().any(|(place, _)| *place >= width) => {
+                return Err(error(
+                    "42P10",
+                    "for SELECT DISTINCT, ORDER BY expressions must appear in select list",
+                ));
+            }
+            Some(Distinct::Distinct) => Some((0..width).collect()),
+            Some(Distinct::On(keys)) => {
+                Some(keys.iter().map(|key| place(self, "DISTINCT ON", key)).collect::<Result<_>>()?)
+            }
+            Some(Distinct::All) | None => None,
+        };
+        select.outputs = all;
+        let scope = self.scopes.pop().unwrap_or_default();
+        select.computed = scope.computed.unwrap_or_default();
+        if !select.computed.aggregates.is_empty() {
+            select.group_by.get_or_insert_default();
+        }
+        if let Some(keys) = &select.group_by {
+            let own: Ids = select.steps.iter().map(|step| step.id).collect();
+            if keys
+                .iter()
+                .flat_map(Expr::reads)
+                .any(|id| (select.computed.id..select.computed.id + 3).contains(&id))
+            {
+                return Err(error(
+                    "42803",
+                    "aggregate, window and set-returning functions are not allowed in GROUP BY",
+                ));
+            }
+            if let Some(loose) =
+                select.outputs.iter().chain(&select.having).find_map(|expr| ungrouped(expr, keys, &own))
+            {
+                let mut columns = scope
+                    .tables
+                    .iter()
+                    .flat_map(|table| table.columns.iter().map(move |column| (table, column)));
+                let name = columns
+                    .find(|(_, column)| column.1 == *loose)
+                    .map(|(table, column)| format!("{}.{}", table.name, column.0));
+                let name = name.unwrap_or_default();
+                let message = format!(
+                    "column \"{name}\" must appear in the GROUP BY clause or be used in an aggregate function"
+                );
+                return Err(error("42803", message));
+            }
+        }
+        self.scopes.push(Scope::default());
+        select.offset = tail.offset.map(|offset| self.typed("OFFSET", offset, Type::INT8)).transpose()?;
+        select.limit = tail.limit.map(|limit| self.typed("LIMIT", limit, Type::INT8)).transpose()?;
+        self.scopes.pop();
+        Ok((
+            outputs.into_iter().map(|(name, expr)| (name, expr.data_type)).collect(),
+            Body::Select(Box::new(select)),
+        ))
+    }
+}
+
+fn check_width(columns: usize) -> Result<()> {
+    if columns > MAX_COLUMNS {
+        return Err(error("54011", format!("target lists can have at most {MAX_COLUMNS} entries")));
+    }
+    Ok(())
+}
+
+fn set_types(what: &str, left: &Columns, right: &Columns) -> Result<Vec<Type>> {
+    if left.len() != right.len() {
+        return Err(error("42601", format!("each {what} query must have the same number of columns")));
+    }
+    left.iter().zip(right).map(|(left, right)| common(what, [left.1, right.1]).map(or_text)).collect()
+}
+
+/// The output that a key names by its number or its name.
+fn output_place(what: &str, key: &ast::Expr, outputs: &[(String, Expr)]) -> Result<Option<usize>> {
+    match key {
+        ast::Expr::Value(ast::ValueWithSpan { value: ast::Value::Number(digits, _), .. }) => {
+            match digits.parse::<usize>() {
+                Ok(number) if (1..=outputs.len()).contains(&number) => Ok(Some(number - 1)),
+                _ => Err(error("42P10", format!("{what} position {digits} is not in select list"))),
+            }
+        }
+        ast::Expr::Identifier(name) => Ok(outputs.iter().position(|output| output.0 == fold(name))),
+        _ => Ok(None),
+    }
+}
+
+/// A column that may differ within a group.
+fn ungrouped<'a>(expr: &'a Expr, keys: &[Expr], own: &Ids) -> Option<&'a Expr> {
+    match expr.kind {
+        _ if keys.contains(expr) => None,
+        Kind::Column(id, _) | Kind::IfRow(id) => own.contains(&id).then_some(expr),
+        _ => expr.args.iter().find_map(|arg| ungrouped(arg, keys, own)),
+    }
+}

@@ -1,0 +1,229 @@
+//! The objects that exist at one moment, their OIDs, and the rows that are stored of them.
+//!
+//! An OID is a hash of the object's name, so it stays while other objects come and go, unless two hashes collide.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, OnceLock};
+
+use crate::names::{KEYWORDS, quote};
+use crate::plan::{Row, Rows};
+use crate::tables::{self, Store};
+use crate::types::BASES;
+use crate::{Type, Value};
+
+/// A column of a table or view.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Column {
+    /// Its name.
+    pub name: String,
+    /// Its type.
+    pub data_type: Type,
+    /// The type's `atttypmod`, or -1.
+    pub modifier: i32,
+    /// Whether it is never NULL.
+    pub not_null: bool,
+    /// Its comment.
+    pub comment: Option<String>,
+}
+
+/// A table or view.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Relation {
+    /// The schema that it is in.
+    pub schema: String,
+    /// Its name.
+    pub name: String,
+    /// Its columns.
+    pub columns: Vec<Column>,
+    /// The places in `columns` of its primary key.
+    pub primary_key: Vec<usize>,
+    /// Its comment.
+    pub comment: Option<String>,
+    /// The query, if it is a view.
+    pub view: Option<String>,
+}
+
+/// A row of `pg_class`: a relation, or the index of its primary key. The key's constraint has the OID of the index.
+#[derive(Debug)]
+pub(crate) struct Class {
+    pub(crate) name: String,
+    pub(crate) relation: Arc<Relation>,
+    /// For an index, the OID of its table.
+    pub(crate) table: Option<u32>,
+}
+
+impl Class {
+    pub(crate) fn columns(&self) -> Vec<&Column> {
+        let Relation { columns, primary_key, .. } = &*self.relation;
+        match self.table {
+            Some(_) => primary_key.iter().filter_map(|place| columns.get(*place)).collect(),
+            None => columns.iter().collect(),
+        }
+    }
+
+    /// The names of the columns, as SQL lists them.
+    pub(crate) fn column_list(&self) -> String {
+        self.columns().iter().map(|column| quote(&column.name)).collect::<Vec<_>>().join(", ")
+    }
+
+    fn kind(&self) -> &'static str {
+        match (self.table, &self.relation.view) {
+            (Some(_), _) => "i",
+            (None, Some(_)) => "v",
+            (None, None) => "r",
+        }
+    }
+}
+
+/// All schemas and relations. Its rows are made when they are first read.
+#[derive(Debug)]
+pub struct Catalog {
+    pub(crate) schemas: BTreeMap<String, u32>,
+    pub(crate) classes: HashMap<u32, Class>,
+    pub(crate) by_name: BTreeMap<(String, String), u32>,
+    rows: [OnceLock<Rows>; Store::Settings as usize + 1],
+}
+
+/// An OID above those of PostgreSQL's own objects, and below 2^31, since some clients read it as an `integer`.
+pub(crate) fn hash(name: &str) -> u32 {
+    let hash =
+        name.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    16_384 + hash % 2_000_000_000
+}
+
+macro_rules! row {
+    ($($value:expr),*) => { Row::from([$(Value::from($value)),*]) };
+}
+
+impl Catalog {
+    /// The catalog of these schemas and relations, and of its own tables.
+    pub fn new(schemas: Vec<String>, mut relations: Vec<Relation>) -> Self {
+        let own = [("pg_catalog", 11), ("public", 2200), ("information_schema", 13_000)];
+        let mut catalog = Catalog {
+            schemas: own.map(|(name, oid)| (name.to_owned(), oid)).into(),
+            classes: HashMap::new(),
+            by_name: BTreeMap::new(),
+            rows: Default::default(),
+        };
+        let mut taken = HashSet::new();
+        let mut new_oid =
+            |name: &str| (hash(name)..u32::MAX).find(|oid| taken.insert(*oid)).unwrap_or_default();
+        relations.retain(|relation| !tables::is_system(&relation.schema));
+        relations.sort_by(|a, b| (&a.schema, &a.name).cmp(&(&b.schema, &b.name)));
+        for name in schemas.iter().chain(relations.iter().map(|relation| &relation.schema)) {
+            catalog.schemas.entry(name.clone()).or_insert_with(|| new_oid(name));
+        }
+        for table in tables::all() {
+            catalog.add(table.oid, &table.relation.name, &table.relation, None);
+        }
+        let mut keyed = Vec::new();
+        for relation in relations.into_iter().map(Arc::new) {
+            let oid = new_oid(&format!("{}\0{}", relation.schema, relation.name));
+            catalog.add(oid, &relation.name, &relation, None);
+            if !relation.primary_key.is_empty() {
+                keyed.push((oid, relation));
+            }
+        }
+        for (table, relation) in keyed {
+            let mut name = format!("{}_pkey", relation.name);
+            while catalog.by_name.contains_key(&(relation.schema.clone(), name.clone())) {
+                name.push('1');
+            }
+            catalog.add(new_oid(&format!("{}\0{name}", relation.schema)), &name, &relation, Some(table));
+        }
+        catalog
+    }
+
+    fn add(&mut self, oid: u32, name: &str, relation: &Arc<Relation>, table: Option<u32>) {
+        self.by_name.insert((relation.schema.clone(), name.to_owned()), oid);
+        self.classes.insert(oid, Class { name: name.to_owned(), relation: relation.clone(), table });
+    }
+
+    /// The rows, with the columns that [`Store::columns`] names.
+    pub(crate) fn rows(&self, store: Store) -> Rows {
+        self.rows[store as usize].get_or_init(|| self.make(store).into()).clone()
+    }
+
+    fn make(&self, store: Store) -> Vec<Row> {
+        let of_kinds = |store, kinds: &str| {
+            self.rows(store).iter().filter(|row| kinds.contains(row[0].str())).cloned().collect()
+        };
+        match store {
+            Store::Empty | Store::Settings => Vec::new(),
+            Store::One => vec![row![true]],
+            Store::Methods => vec![row![2, "heap", "t"], row![403, "btree", "i"]],
+            Store::Collations => vec![row![100, "default", "d"], row![950, "C", "c"]],
+            Store::Keywords => KEYWORDS.iter().map(|word| row![*word]).collect(),
+            Store::Schemas => self.schemas.iter().map(|(name, oid)| row![*oid, name.as_str()]).collect(),
+            Store::Types => type_rows(),
+            Store::Relations => of_kinds(Store::Classes, "rv"),
+            Store::Tables => of_kinds(Store::Classes, "r"),
+            Store::Views => of_kinds(Store::Classes, "v"),
+            Store::Columns => of_kinds(Store::Attributes, "rv"),
+            Store::KeyColumns => of_kinds(Store::Attributes, "i"),
+            Store::Classes | Store::Attributes | Store::Keys | Store::Comments => {
+                let classes = self.by_name.values().filter_map(|oid| Some((*oid, self.classes.get(oid)?)));
+                classes.flat_map(|(oid, class)| self.class_rows(store, oid, class)).collect()
+            }
+        }
+    }
+
+    fn class_rows(&self, store: Store, oid: u32, class: &Class) -> Vec<Row> {
+        let relation = &*class.relation;
+        let [kind, schema, name, table] =
+            [class.kind(), &relation.schema, &class.name, &relation.name].map(Value::from);
+        let namespace = self.schemas.get(&relation.schema).copied();
+        let columns = class.columns();
+        let count = columns.len() as i64;
+        match (store, class.table) {
+            (Store::Classes, _) => {
+                let has_index = class.table.is_none() && !relation.primary_key.is_empty();
+                vec![row![kind, oid, name, namespace, schema, count, has_index]]
+            }
+            (Store::Attributes, _) => (1..)
+                .zip(columns)
+                .map(|(number, Column { name: column, data_type, modifier, not_null, .. })| {
+                    let not_null = *not_null && class.table.is_none();
+                    let (kind, schema, table, name) =
+                        (kind.clone(), schema.clone(), table.clone(), name.clone());
+                    row![
+                        kind,
+                        oid,
+                        column.as_str(),
+                        data_type.0,
+                        number as i64,
+                        *modifier,
+                        not_null,
+                        schema,
+                        table,
+                        name
+                    ]
+                })
+                .collect(),
+            (Store::Keys, Some(table_oid)) => {
+                let numbers = || relation.primary_key.iter().map(|place| Value::Int(*place as i64 + 1));
+                let zeros = Value::Array(0, numbers().map(|_| Value::Int(0)).collect());
+                let (vector, array) = (Value::Array(0, numbers().collect()), Value::array(numbers()));
+                vec![row![oid, name, namespace, schema, table_oid, table, count, vector, array, zeros]]
+            }
+            (Store::Comments, None) => (0_i64..)
+                .zip([&relation.comment].into_iter().chain(columns.iter().map(|column| &column.comment)))
+                .filter_map(|(number, comment)| Some(row![oid, number, comment.as_deref()?]))
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+fn type_rows() -> Vec<Row> {
+    let arrays = BASES.iter().filter_map(|base| Some((base.data_type.array()?, "A", "array_in".to_owned())));
+    let bases = BASES.iter().map(|base| (base.data_type, base.category, format!("{}in", base.typname)));
+    let oid = |data_type: Option<Type>| data_type.map_or(0, |data_type| data_type.0);
+    bases
+        .chain(arrays)
+        .map(|(it, category, input)| {
+            let kind = if "PX".contains(category) { "p" } else { "b" };
+            row![it.0, it.typname(), kind, category, oid(it.element()), oid(it.array()), input]
+        })
+        .collect()
+}

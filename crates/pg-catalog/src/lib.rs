@@ -1,0 +1,99 @@
+//! Answers what PostgreSQL's clients ask of `pg_catalog` and `information_schema`.
+//!
+//! It is a small interpreter of PostgreSQL's `SELECT` over rows in memory. [`prepare`] binds a query to a typed
+//! tree, which [`Prepared::run`] evaluates row by row. What cannot be computed exactly as PostgreSQL does is refused.
+//! Strings compare as in the collation `C`.
+
+mod bind;
+mod catalog;
+mod names;
+mod parse;
+mod plan;
+mod run;
+mod tables;
+mod types;
+mod value;
+
+pub use catalog::{Catalog, Column, Relation};
+pub use names::column_name;
+pub use parse::{Reads, parse, reads};
+pub use types::Type;
+pub use value::{Value, parse_array};
+
+/// An error as PostgreSQL reports it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Error {
+    /// The SQLSTATE.
+    pub code: &'static str,
+    /// What is wrong.
+    pub message: String,
+}
+
+impl std::fmt::Display for Error {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Error {}
+
+type Result<T, E = Error> = std::result::Result<T, E>;
+
+fn error(code: &'static str, message: impl Into<String>) -> Error {
+    Error { code, message: message.into() }
+}
+
+fn unsupported(what: impl std::fmt::Display) -> Error {
+    error("0A000", format!("{what} is not supported in a query of the catalog"))
+}
+
+/// What a query may learn of the connection that it runs in.
+pub trait Session {
+    /// Who has logged in.
+    fn user(&self) -> &str;
+    /// The database that the client has named.
+    fn database(&self) -> &str;
+    /// The current schema.
+    fn schema(&self) -> &str;
+    /// The number by which the client knows its connection.
+    fn process_id(&self) -> i32;
+    /// A setting, by its name in lower case.
+    fn setting(&self, name: &str) -> Option<String>;
+    /// All settings.
+    fn settings(&self) -> Vec<(String, String)>;
+    /// Changes a setting, for `set_config`.
+    fn set(&self, name: &str, value: &str) -> Result<(), Error>;
+    /// The rows and bytes of a table. It may be slow, so only `pg_table_size` and its kin ask.
+    fn size(&self, relation: &Relation) -> Option<(u64, u64)>;
+}
+
+/// A query that is ready to run on any [`Catalog`].
+#[derive(Debug, Clone)]
+pub struct Prepared {
+    /// The names and types of the result's columns.
+    pub columns: Vec<(String, Type)>,
+    /// The types of `$1`, `$2` and so on.
+    pub parameters: Vec<Type>,
+    query: std::sync::Arc<plan::Query>,
+    ids: usize,
+}
+
+/// Binds a query. `given` has the types of parameters that the client has named; those that are
+/// [`Type::UNKNOWN`] or missing are inferred.
+///
+/// The codes `0A000` and `42883` say that the query may be right, but cannot be computed here.
+pub fn prepare(query: &sqlparser::ast::Query, given: &[Type]) -> Result<Prepared, Error> {
+    bind::prepare(query, given)
+}
+
+impl Prepared {
+    /// The rows of the query, for parameters in PostgreSQL's text form.
+    pub fn run(
+        &self,
+        catalog: &Catalog,
+        session: &dyn Session,
+        parameters: &[Option<String>],
+    ) -> Result<Vec<Vec<Value>>, Error> {
+        run::run(self, catalog, session, parameters)
+    }
+}

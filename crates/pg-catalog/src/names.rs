@@ -1,0 +1,136 @@
+//! Names as PostgreSQL folds, quotes and makes them.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use sqlparser::ast::{AccessExpr, Expr, Ident, ObjectName, SelectItem, SetExpr, TrimWhereField};
+
+use crate::{Result, Type, error};
+
+/// The key words that need quotes to be a name in some place.
+pub(crate) static KEYWORDS: LazyLock<BTreeSet<&str>> = LazyLock::new(|| WORDS.split(' ').collect());
+
+const WORDS: &str = "\
+    all analyse analyze and any array as asc asymmetric authorization between bigint binary bit boolean \
+    both case cast char character check coalesce collate collation column concurrently constraint create \
+    cross current_catalog current_date current_role current_schema current_time current_timestamp \
+    current_user dec decimal default deferrable desc distinct do else end except exists extract false fetch \
+    float for foreign freeze from full grant greatest group grouping having ilike in initially inner inout \
+    int integer intersect interval into is isnull join lateral leading least left like limit localtime \
+    localtimestamp national natural nchar none normalize not notnull null nullif numeric offset on only or \
+    order out outer overlaps overlay placing position precision primary real references returning right row \
+    select session_user setof similar smallint some substring symmetric table tablesample then time \
+    timestamp to trailing treat trim true union unique user using values varchar variadic verbose when \
+    where window with xmlattributes xmlconcat xmlelement xmlexists xmlforest xmlnamespaces xmlparse xmlpi \
+    xmlroot xmlserialize xmltable";
+
+pub(crate) fn fold(ident: &Ident) -> String {
+    if ident.quote_style.is_some() { ident.value.clone() } else { ident.value.to_ascii_lowercase() }
+}
+
+/// The last part of a name, and the one before it.
+pub(crate) fn split(name: &ObjectName) -> (Option<String>, String) {
+    let mut parts = name.0.iter().rev().map(|part| part.as_ident().map(fold).unwrap_or_default());
+    let last = parts.next().unwrap_or_default();
+    (parts.next(), last)
+}
+
+pub(crate) fn quote(name: &str) -> String {
+    let is_plain = name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
+        && !KEYWORDS.contains(name);
+    if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+}
+
+/// The parts of a qualified name that is given as a string.
+pub(crate) fn parts(text: &str) -> Result<Vec<String>> {
+    let invalid = || error("22023", format!("string is not a valid identifier: \"{text}\""));
+    let mut chars = text.chars().peekable();
+    let mut parts = Vec::new();
+    loop {
+        let mut part = String::new();
+        while chars.next_if(char::is_ascii_whitespace).is_some() {}
+        if chars.next_if_eq(&'"').is_some() {
+            loop {
+                match chars.next().ok_or_else(invalid)? {
+                    '"' if chars.next_if_eq(&'"').is_none() => break,
+                    c => part.push(c),
+                }
+            }
+        } else {
+            while let Some(c) =
+                chars.next_if(|c| c.is_ascii_alphanumeric() || "_$".contains(*c) || !c.is_ascii())
+            {
+                part.push(c.to_ascii_lowercase());
+            }
+        }
+        if part.is_empty() {
+            return Err(invalid());
+        }
+        parts.push(part);
+        match chars.find(|c| !c.is_ascii_whitespace()) {
+            None => return Ok(parts),
+            Some('.') => {}
+            Some(_) => return Err(invalid()),
+        }
+    }
+}
+
+/// The name that PostgreSQL gives a result column without an alias: `count`, `?column?`.
+pub fn column_name(expr: &Expr) -> String {
+    own_name(expr).or_else(|| weak_name(expr)).unwrap_or_else(|| "?column?".to_owned())
+}
+
+/// A name that lasts through casts.
+fn own_name(expr: &Expr) -> Option<String> {
+    let word = match expr {
+        Expr::Identifier(ident) => return Some(fold(ident)),
+        Expr::CompoundIdentifier(idents) => return idents.last().map(fold),
+        Expr::CompoundFieldAccess { root, access_chain } => {
+            let field = access_chain.iter().rev().find_map(|access| match access {
+                AccessExpr::Dot(field) => Some(field),
+                AccessExpr::Subscript(_) => None,
+            });
+            return own_name(field.unwrap_or(root));
+        }
+        Expr::Function(function) => return Some(split(&function.name).1),
+        Expr::Nested(expr) | Expr::Cast { expr, .. } | Expr::Collate { expr, .. } => return own_name(expr),
+        Expr::Case { else_result, .. } => return own_name(else_result.as_ref()?),
+        Expr::Subquery(query) => {
+            let SetExpr::Select(select) = &*query.body else { return None };
+            return match select.projection.first()? {
+                SelectItem::ExprWithAlias { alias, .. } => Some(fold(alias)),
+                SelectItem::UnnamedExpr(expr) => Some(column_name(expr)),
+                _ => None,
+            };
+        }
+        Expr::Exists { negated: false, .. } => "exists",
+        Expr::Array(_) => "array",
+        Expr::Tuple(_) => "row",
+        Expr::Extract { .. } => "extract",
+        Expr::Ceil { .. } => "ceil",
+        Expr::Floor { .. } => "floor",
+        Expr::Position { .. } => "position",
+        Expr::Overlay { .. } => "overlay",
+        Expr::AtTimeZone { .. } => "timezone",
+        Expr::Substring { shorthand: true, .. } => "substr",
+        Expr::Substring { .. } => "substring",
+        Expr::Trim { trim_where: Some(TrimWhereField::Leading), .. } => "ltrim",
+        Expr::Trim { trim_where: Some(TrimWhereField::Trailing), .. } => "rtrim",
+        Expr::Trim { .. } => "btrim",
+        _ => return None,
+    };
+    Some(word.to_owned())
+}
+
+fn weak_name(expr: &Expr) -> Option<String> {
+    let data_type = match expr {
+        Expr::Nested(expr) | Expr::Collate { expr, .. } => return weak_name(expr),
+        Expr::Case { .. } => return Some("case".to_owned()),
+        Expr::Interval(_) => return Some("interval".to_owned()),
+        Expr::Cast { data_type, .. } => data_type,
+        Expr::TypedString(typed) => &typed.data_type,
+        _ => return None,
+    };
+    Some(Type::named(&data_type.to_string())?.typname().trim_start_matches('_').to_owned())
+}

@@ -1,0 +1,141 @@
+//! From a query's text to its syntax tree, and whose tables that tree names.
+
+use std::ops::ControlFlow;
+
+use sqlparser::ast::{Expr, Query, SetExpr, TableFactor, Visit, Visitor};
+use sqlparser::dialect::PostgreSqlDialect;
+use sqlparser::keywords::Keyword;
+use sqlparser::parser::{Parser, ParserError};
+use sqlparser::tokenizer::{Token, Tokenizer};
+
+use crate::names::{fold, split};
+use crate::{Error, error, tables};
+
+/// Parses one query as PostgreSQL does.
+pub fn parse(text: &str) -> Result<Box<Query>, Error> {
+    let dialect = PostgreSqlDialect {};
+    let mut tokens = Tokenizer::new(&dialect, text)
+        .tokenize()
+        .map_err(|cause| error("42601", format!("syntax error: {}", cause.message)))?;
+    tokens.retain(|token| !matches!(token, Token::Whitespace(_)));
+    let mut parser = Parser::new(&dialect).with_tokens(mend(&tokens));
+    let query = parser.parse_query().map_err(|cause| match cause {
+        ParserError::RecursionLimitExceeded => error("54001", "the statement is nested too deeply"),
+        ParserError::ParserError(message) | ParserError::TokenizerError(message) => message
+            .rsplit_once("found: ")
+            .map_or(error("42601", format!("syntax error: {message}")), |(_, at)| near(at)),
+    })?;
+    while parser.consume_token(&Token::SemiColon) {}
+    match parser.peek_token().token {
+        Token::EOF => Ok(query),
+        token => Err(near(&token.to_string())),
+    }
+}
+
+pub(crate) fn expression(text: &str) -> Result<Expr, Error> {
+    let parsed =
+        Parser::new(&PostgreSqlDialect {}).try_with_sql(text).and_then(|mut parser| parser.parse_expr());
+    parsed.map_err(|cause| error("42601", cause.to_string()))
+}
+
+fn near(token: &str) -> Error {
+    match token {
+        "EOF" => error("42601", "syntax error at end of input"),
+        _ => error("42601", format!("syntax error at or near \"{token}\"")),
+    }
+}
+
+/// Writes `OPERATOR(pg_catalog.=)` as `=`: the parser does not take `ANY` after the long form.
+fn mend(mut tokens: &[Token]) -> Vec<Token> {
+    let mut mended = Vec::with_capacity(tokens.len());
+    loop {
+        let (token, rest) = match tokens {
+            [
+                Token::Word(word),
+                Token::LParen,
+                Token::Word(schema),
+                Token::Period,
+                operator,
+                Token::RParen,
+                rest @ ..,
+            ] if word.keyword == Keyword::OPERATOR && schema.value.eq_ignore_ascii_case("pg_catalog") => {
+                (operator, rest)
+            }
+            [token, rest @ ..] => (token, rest),
+            [] => return mended,
+        };
+        mended.push(token.clone());
+        tokens = rest;
+    }
+}
+
+/// Which tables a query names, apart from its own `WITH` names and table functions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reads {
+    /// None.
+    Nothing,
+    /// Only those of `pg_catalog` and `information_schema`.
+    Catalog,
+    /// Any other.
+    Users,
+}
+
+/// Which tables the query names.
+pub fn reads(query: &Query) -> Reads {
+    let mut finder = Finder::default();
+    match query.visit(&mut finder) {
+        ControlFlow::Break(()) => Reads::Users,
+        ControlFlow::Continue(()) if finder.has_catalog => Reads::Catalog,
+        ControlFlow::Continue(()) => Reads::Nothing,
+    }
+}
+
+#[derive(Default)]
+struct Finder {
+    /// For each query around: its `WITH` names, and how many of them can be seen. One is seen after its own query.
+    withs: Vec<(Vec<String>, usize)>,
+    has_catalog: bool,
+}
+
+impl Visitor for Finder {
+    type Break = ();
+
+    fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
+        let names: Vec<_> =
+            query.with.iter().flat_map(|with| &with.cte_tables).map(|cte| fold(&cte.alias.name)).collect();
+        let seen = if query.with.as_ref().is_some_and(|with| with.recursive) { names.len() } else { 0 };
+        self.withs.push((names, seen));
+        if matches!(*query.body, SetExpr::Table(_)) {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    }
+
+    fn post_visit_query(&mut self, _: &Query) -> ControlFlow<()> {
+        self.withs.pop();
+        // Of a query's parts, those of `WITH` are visited first.
+        if let Some((_, seen)) = self.withs.last_mut() {
+            *seen += 1;
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_table_factor(&mut self, factor: &TableFactor) -> ControlFlow<()> {
+        match factor {
+            TableFactor::Table { name, args: None, .. } => match split(name) {
+                (None, name)
+                    if self
+                        .withs
+                        .iter()
+                        .any(|(names, seen)| names.iter().take(*seen).any(|n| *n == name)) => {}
+                (None, name) if tables::find("pg_catalog", &name).is_some() => self.has_catalog = true,
+                (Some(schema), _) if tables::is_system(&schema) => self.has_catalog = true,
+                _ => return ControlFlow::Break(()),
+            },
+            TableFactor::TableFunction { .. } => return ControlFlow::Break(()),
+            _ => {}
+        }
+        ControlFlow::Continue(())
+    }
+}

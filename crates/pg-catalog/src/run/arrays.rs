@@ -1,0 +1,91 @@
+//! The functions of arrays, and of values of any type. One that gives rows gives them as an array.
+
+use super::{Call, Function, function};
+use crate::{Result, Type as T, Value, error};
+
+#[rustfmt::skip]
+pub(super) static FUNCTIONS: &[Function] = &[
+    function("_is_same", &[T::ANY, T::ANY], T::BOOL, |c| Ok((c.get(0) == c.get(1)).into())).taking_nulls(),
+    function("greatest", &[T::ANY], T::ANY, |c| Ok(c.args.iter().filter(|arg| !arg.is_null()).max().cloned().into())).taking_nulls(),
+    function("least", &[T::ANY], T::ANY, |c| Ok(c.args.iter().min().cloned().into())).taking_nulls(),
+    function("_element", &[T::ANYARRAY, T::INT8], T::ANYELEMENT, |c| {
+        let place = usize::try_from(c.int(1).saturating_sub(c.get(0).lower())).ok();
+        Ok(place.and_then(|place| c.get(0).items().get(place)).cloned().into())
+    }),
+    function("cardinality", &[T::ANYARRAY], T::INT4, |c| Ok((c.get(0).items().len() as i64).into())),
+    function("array_length", &[T::ANYARRAY, T::INT4], T::INT4, |c| Ok(bounds(c).map(|(low, high)| high - low + 1).into())),
+    function("array_lower", &[T::ANYARRAY, T::INT4], T::INT4, |c| Ok(bounds(c).map(|(low, _)| low).into())),
+    function("array_upper", &[T::ANYARRAY, T::INT4], T::INT4, |c| Ok(bounds(c).map(|(_, high)| high).into())),
+    function("array_position", &[T::ANYARRAY, T::ANY], T::INT4, |c| {
+        check_alike(c.data_type(0).element(), c.data_type(1))?;
+        Ok(c.get(0).items().iter().position(|item| item == c.get(1)).map(|place| place as i64 + c.get(0).lower()).into())
+    }).taking_nulls(),
+    function("array_cat", &[T::ANYARRAY, T::ANYARRAY], T::ANYARRAY, |c| {
+        check_alike(Some(c.data_type(0)), c.data_type(1))?;
+        Ok(match (c.get(0), c.get(1)) {
+            (Value::Array(lower, left), Value::Array(_, right)) => Value::Array(*lower, [&**left, right].concat().into()),
+            (Value::Null, other) | (other, _) => other.clone(),
+        })
+    }).taking_nulls(),
+    function("array_to_string", &[T::ANYARRAY, T::TEXT], T::TEXT, |c| {
+        c.run.allocate(c.get(0).bytes() + c.get(0).items().len().saturating_mul(c.str(1).len()))?;
+        let element = c.data_type(0).element().unwrap_or(T::TEXT);
+        let items = c.get(0).items().iter().filter(|item| !item.is_null());
+        Ok(items.map(|item| item.text(element)).collect::<Vec<_>>().join(c.str(1)).into())
+    }),
+    function("string_to_array", &[T::TEXT, T::TEXT], T::TEXTS, |c| {
+        c.run.allocate(c.str(0).matches(c.str(1)).count() * 64)?;
+        Ok(match (c.str(0), c.str(1)) {
+            ("", _) => Value::array([""; 0]),
+            (text, "") => Value::array([text]),
+            (text, separator) => Value::array(text.split(separator)),
+        })
+    }),
+    function("unnest", &[T::ANYARRAY], T::ANYELEMENT, |c| Ok(c.get(0).clone())),
+    function("generate_series", &[T::INT4, T::INT4, T::INT4], T::INT4, series).requiring(2),
+    function("generate_series", &[T::INT8, T::INT8, T::INT8], T::INT8, series).requiring(2),
+    function("generate_subscripts", &[T::ANYARRAY, T::INT4], T::INT4, |c| {
+        Ok(bounds(c).map(|(low, high)| Value::array(low..=high)).into())
+    }),
+    function("_pg_expandarray", &[INT8S], T::RECORD, |c| {
+        c.run.allocate(c.get(0).items().len() * 64)?;
+        Ok(Value::array(c.get(0).items().iter().zip(1_i64..).map(|(x, n)| Value::Record([x.clone(), n.into()].into()))))
+    }),
+    function("_value", &[T::RECORD], T::INT8, |c| Ok(c.get(0).items().first().cloned().into())),
+    function("_number", &[T::RECORD], T::INT4, |c| Ok(c.get(0).items().last().cloned().into())),
+];
+
+const INT8S: T = T(1016);
+
+/// Values of different kinds must not meet, since nothing compares them.
+fn check_alike(expected: Option<T>, given: T) -> Result<()> {
+    match expected {
+        Some(to)
+            if given == to
+                || (given.fits(to)
+                    && (given.is_string() == to.is_string())
+                    && !to.is_float()
+                    && to.element().is_none()) =>
+        {
+            Ok(())
+        }
+        _ => Err(error("42883", format!("the function takes no argument of type {} here", given.name()))),
+    }
+}
+
+/// The lowest and the highest subscript, in the dimension that the second argument names.
+fn bounds(call: &Call) -> Option<(i64, i64)> {
+    let (lower, length) = (call.get(0).lower(), call.get(0).items().len() as i64);
+    (call.int(1) == 1 && length > 0).then_some((lower, lower + length - 1))
+}
+
+fn series(call: &mut Call) -> Result<Value> {
+    let [first, last, step] =
+        [call.int(0), call.int(1), call.args.get(2).map_or(1, Value::int)].map(i128::from);
+    if step == 0 {
+        return Err(error("22023", "step size cannot equal zero"));
+    }
+    let count = ((last - first + step) / step).max(0);
+    call.run.allocate(usize::try_from(count * size_of::<Value>() as i128).unwrap_or(usize::MAX))?;
+    Ok(Value::array((0..count).map(|place| (first + place * step) as i64)))
+}

@@ -1,0 +1,375 @@
+//! Runs a plan. This file evaluates expressions, and counts the work and the memory, which are both bounded.
+
+mod arrays;
+mod objects;
+mod select;
+mod strings;
+
+use std::collections::{HashMap, HashSet};
+use std::rc::Rc;
+
+use regex::Regex;
+
+use crate::plan::{Expr, Kind, Row, Rows};
+use crate::{Catalog, Prepared, Result, Session, Type, Value, error, parse_array};
+
+const MAX_STEPS: usize = 100_000_000;
+/// What was freed meanwhile counts as well.
+const MAX_BYTES: usize = 256 << 20;
+const MAX_DEPTH: usize = 2_000;
+
+/// What a function is called with.
+pub(crate) struct Call<'a, 'b> {
+    run: &'a mut Run<'b>,
+    args: &'a [Value],
+    exprs: &'a [Expr],
+}
+
+impl Call<'_, '_> {
+    fn get(&self, place: usize) -> &Value {
+        self.args.get(place).unwrap_or(&Value::Null)
+    }
+
+    fn str(&self, place: usize) -> &str {
+        self.get(place).str()
+    }
+
+    fn int(&self, place: usize) -> i64 {
+        self.get(place).int()
+    }
+
+    fn data_type(&self, place: usize) -> Type {
+        self.exprs.get(place).map_or(Type::TEXT, |expr| expr.data_type)
+    }
+}
+
+type Compute = fn(&mut Call) -> Result<Value>;
+
+/// A function of SQL. If its last argument is [`Type::ANY`], it takes any number of those.
+#[derive(Debug)]
+pub(crate) struct Function {
+    /// Its names, with spaces between them.
+    names: &'static str,
+    args: &'static [Type],
+    pub(crate) required: usize,
+    /// For a function that gives rows, the type of each.
+    pub(crate) result: Type,
+    /// Whether it is NULL if any argument is.
+    is_strict: bool,
+    compute: Compute,
+}
+
+const fn function(names: &'static str, args: &'static [Type], result: Type, compute: Compute) -> Function {
+    Function { names, args, required: args.len(), result, is_strict: true, compute }
+}
+
+impl Function {
+    const fn requiring(self, required: usize) -> Function {
+        Function { required, ..self }
+    }
+
+    const fn taking_nulls(self) -> Function {
+        Function { is_strict: false, ..self }
+    }
+
+    pub(crate) fn is_called(&self, name: &str) -> bool {
+        self.names.split(' ').any(|own| own == name)
+    }
+
+    pub(crate) fn argument(&self, place: usize) -> Option<Type> {
+        self.args.get(place).or(self.args.last().filter(|last| **last == Type::ANY)).copied()
+    }
+}
+
+impl PartialEq for Function {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+pub(crate) fn functions() -> impl Iterator<Item = &'static Function> {
+    objects::FUNCTIONS.iter().chain(strings::FUNCTIONS).chain(arrays::FUNCTIONS)
+}
+
+struct Run<'a> {
+    catalog: &'a Catalog,
+    session: &'a dyn Session,
+    parameters: Vec<Value>,
+    registers: Vec<Row>,
+    /// By id: the rows of queries that are computed once, and of the last round of recursive ones.
+    results: Vec<Option<Rows>>,
+    indexes: Vec<Option<Rc<select::Index>>>,
+    sets: HashMap<usize, HashSet<Value>>,
+    patterns: HashMap<String, Rc<Regex>>,
+    steps: usize,
+    bytes: usize,
+    depth: usize,
+}
+
+pub(crate) fn run(
+    prepared: &Prepared,
+    catalog: &Catalog,
+    session: &dyn Session,
+    parameters: &[Option<String>],
+) -> Result<Vec<Vec<Value>>> {
+    let (given, needed) = (parameters.len(), prepared.parameters.len());
+    if given != needed {
+        return Err(error(
+            "08P01",
+            format!("bind message supplies {given} parameters, but the statement requires {needed}"),
+        ));
+    }
+    let mut run = Run {
+        catalog,
+        session,
+        parameters: Vec::new(),
+        registers: vec![Row::default(); prepared.ids],
+        results: vec![None; prepared.ids],
+        indexes: vec![None; prepared.ids],
+        sets: HashMap::new(),
+        patterns: HashMap::new(),
+        steps: 0,
+        bytes: 0,
+        depth: 0,
+    };
+    for (text, data_type) in parameters.iter().zip(&prepared.parameters) {
+        // A parameter of another type is one that the query does not read.
+        let text = text.as_ref().filter(|_| data_type.is_computed());
+        let value = text.map_or(Ok(Value::Null), |text| run.read(text, *data_type))?;
+        run.parameters.push(value);
+    }
+    let rows = run.rows(&prepared.query)?;
+    // Values share their strings here, but not once they are written.
+    rows.iter().flat_map(|row| row.iter()).try_for_each(|value| run.allocate(value.bytes()))?;
+    Ok(rows.iter().map(|row| row.to_vec()).collect())
+}
+
+impl Run<'_> {
+    fn work(&mut self, steps: usize) -> Result<()> {
+        self.steps = self.steps.saturating_add(steps);
+        if self.steps > MAX_STEPS {
+            return Err(error(
+                "54000",
+                format!("the query takes more than {MAX_STEPS} steps: ask for fewer objects"),
+            ));
+        }
+        Ok(())
+    }
+
+    fn allocate(&mut self, bytes: usize) -> Result<()> {
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes > MAX_BYTES {
+            return Err(error(
+                "54000",
+                format!("the query takes more than {} MiB: ask for fewer objects", MAX_BYTES >> 20),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Counts what it takes to compare or to hash the value.
+    fn pass(&mut self, value: &Value) -> Result<()> {
+        self.work(1 + value.str().len() / 64)?;
+        value.items().iter().try_for_each(|item| self.pass(item))
+    }
+
+    fn values<'e>(&mut self, exprs: impl IntoIterator<Item = &'e Expr>) -> Result<Vec<Value>> {
+        exprs.into_iter().map(|expr| self.eval(expr)).collect()
+    }
+
+    fn holds<'e>(&mut self, conditions: impl IntoIterator<Item = &'e Expr>) -> Result<bool> {
+        for condition in conditions {
+            if !self.eval(condition)?.is_true() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn eval(&mut self, expr: &Expr) -> Result<Value> {
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err(error("54001", "stack depth limit exceeded"));
+        }
+        let value = match &expr.kind {
+            Kind::Constant(value) => value.clone(),
+            Kind::Parameter(place) => self.parameters[*place].clone(),
+            Kind::Column(id, place) => self.registers[*id].get(*place).cloned().unwrap_or(Value::Null),
+            _ => self.compute(expr)?,
+        };
+        self.depth -= 1;
+        self.pass(&value)?;
+        Ok(value)
+    }
+
+    fn compute(&mut self, expr: &Expr) -> Result<Value> {
+        Ok(match (&expr.kind, &expr.args[..]) {
+            (Kind::IfRow(id), [value]) if !self.registers[*id].is_empty() => self.eval(value)?,
+            (Kind::Cast, [from]) => {
+                let value = self.eval(from)?;
+                self.cast(value, from.data_type, expr.data_type)?
+            }
+            (Kind::Call(function), exprs) => {
+                let args = self.values(exprs)?;
+                if function.is_strict && args.iter().any(Value::is_null) {
+                    return Ok(Value::Null);
+                }
+                let value = (function.compute)(&mut Call { run: self, args: &args, exprs })?;
+                self.allocate(value.str().len() + size_of_val(value.items()))?;
+                value
+            }
+            (Kind::And | Kind::Or, [left, right]) => {
+                let decisive = Value::Bool(matches!(expr.kind, Kind::Or));
+                let left = self.eval(left)?;
+                if left == decisive {
+                    return Ok(left);
+                }
+                let right = self.eval(right)?;
+                if right == decisive || !left.is_null() { right } else { left }
+            }
+            (Kind::Not, [value]) => match self.eval(value)? {
+                Value::Bool(is) => Value::Bool(!is),
+                null => null,
+            },
+            (Kind::IsNull, [value]) => self.eval(value)?.is_null().into(),
+            (Kind::Compare(outcomes), [left, right]) => match (self.eval(left)?, self.eval(right)?) {
+                (Value::Null, _) | (_, Value::Null) => Value::Null,
+                (left, right) => outcomes[(left.cmp(&right) as i8 + 1) as usize].into(),
+            },
+            (Kind::Arithmetic(sign), [left, right]) => match (self.eval(left)?, self.eval(right)?) {
+                (Value::Int(left), Value::Int(right)) => {
+                    Value::integer(arithmetic(left, *sign, right)?, expr.data_type)?
+                }
+                _ => Value::Null,
+            },
+            (Kind::Case, [branches @ .., otherwise]) => {
+                for branch in branches.chunks_exact(2) {
+                    if self.eval(&branch[0])?.is_true() {
+                        return self.eval(&branch[1]);
+                    }
+                }
+                self.eval(otherwise)?
+            }
+            (Kind::Coalesce, args) => {
+                let mut values = args.iter().map(|arg| self.eval(arg));
+                values.find(|value| !matches!(value, Ok(Value::Null))).unwrap_or(Ok(Value::Null))?
+            }
+            (Kind::Array, items) => {
+                self.allocate(items.len() * size_of::<Value>())?;
+                Value::array(self.values(items)?)
+            }
+            (Kind::In(id), [value, array]) => self.is_in(*id, value, array)?,
+            (Kind::Any(id), [array, test]) => {
+                let array = self.eval(array)?;
+                let mut outcome = if array.is_null() { Value::Null } else { false.into() };
+                for item in array.items() {
+                    self.registers[*id] = Row::from([item.clone()]);
+                    match self.eval(test)? {
+                        Value::Bool(true) => return Ok(true.into()),
+                        Value::Null => outcome = Value::Null,
+                        _ => {}
+                    }
+                }
+                outcome
+            }
+            (Kind::Scalar(query), _) => match &*self.rows(query)? {
+                [] => Value::Null,
+                [row] => row[0].clone(),
+                _ => {
+                    return Err(error(
+                        "21000",
+                        "more than one row returned by a subquery used as an expression",
+                    ));
+                }
+            },
+            (Kind::Exists(query), _) => (!self.rows(query)?.is_empty()).into(),
+            (Kind::Collect(query), _) => {
+                let rows = self.rows(query)?;
+                self.allocate(rows.len() * size_of::<Value>())?;
+                Value::array(rows.iter().map(|row| row[0].clone()))
+            }
+            _ => Value::Null,
+        })
+    }
+
+    fn is_in(&mut self, id: Option<usize>, value: &Expr, array: &Expr) -> Result<Value> {
+        let value = self.eval(value)?;
+        let outcome = |is_empty: bool, has: &dyn Fn(&Value) -> bool| match () {
+            () if is_empty => false.into(),
+            () if !value.is_null() && has(&value) => true.into(),
+            () if value.is_null() || has(&Value::Null) => Value::Null,
+            () => false.into(),
+        };
+        if let Some(set) = id.and_then(|id| self.sets.get(&id)) {
+            return Ok(outcome(set.is_empty(), &|value| set.contains(value)));
+        }
+        let Value::Array(_, items) = self.eval(array)? else { return Ok(Value::Null) };
+        if let Some(id) = id {
+            self.allocate(2 * size_of_val(&*items))?;
+            self.sets.insert(id, items.iter().cloned().collect());
+        }
+        Ok(outcome(items.is_empty(), &|value| items.contains(value)))
+    }
+
+    /// Reads the text form of any type.
+    fn read(&mut self, text: &str, to: Type) -> Result<Value> {
+        let Some(element) = to.element() else {
+            return if to.is_reg() { self.object(text, to) } else { Value::read(text, to) };
+        };
+        self.allocate(text.len() * size_of::<Value>())?;
+        let items = match to.is_vector() {
+            true => text.split_whitespace().map(|word| Some(word.to_owned())).collect(),
+            false => parse_array(text)?,
+        };
+        let items =
+            items.iter().map(|item| item.as_ref().map_or(Ok(Value::Null), |item| self.read(item, element)));
+        Ok(Value::Array(i32::from(!to.is_vector()), items.collect::<Result<_>>()?))
+    }
+
+    fn cast(&mut self, value: Value, from: Type, to: Type) -> Result<Value> {
+        match (&value, from.element().zip(to.element())) {
+            (Value::Null, _) => Ok(value),
+            (Value::Text(_), _) if to.is_string() && to != Type::CHAR => Ok(value),
+            (Value::Text(text), _) => self.read(text, to),
+            (Value::Array(lower, items), Some((from, to))) => {
+                self.allocate(size_of_val(&**items))?;
+                Ok(Value::Array(
+                    *lower,
+                    items.iter().map(|item| self.cast(item.clone(), from, to)).collect::<Result<_>>()?,
+                ))
+            }
+            (Value::Bool(is), _) if to.is_string() => Value::read(&is.to_string(), to),
+            _ if to.is_string() => {
+                self.allocate(value.bytes())?;
+                Value::read(&value.text(from), to)
+            }
+            (Value::Float(number), _) if to.is_integer() => {
+                let rounded = number.round_ties_even();
+                Value::integer(
+                    (i64::MIN as f64..i64::MAX as f64).contains(&rounded).then_some(rounded as i64),
+                    to,
+                )
+            }
+            (Value::Float(_), _) if to == Type::FLOAT4 => Value::read(&value.text(from), to),
+            (Value::Float(_), _) => Ok(value),
+            _ if to == Type::FLOAT4 => Ok(Value::Float((value.int() as f32).into())),
+            _ if to == Type::FLOAT8 => Ok(Value::Float(value.int() as f64)),
+            _ if to == Type::BOOL => Ok((value.int() != 0).into()),
+            _ if to.is_reg() => Ok(self.named(Value::integer(Some(value.int()), Type::OID)?.oid(), to)),
+            _ => Value::integer(Some(value.int()), to),
+        }
+    }
+}
+
+fn arithmetic(left: i64, sign: char, right: i64) -> Result<Option<i64>> {
+    Ok(match sign {
+        '/' | '%' if right == 0 => return Err(error("22012", "division by zero")),
+        '/' => left.checked_div(right),
+        '%' => Some(left.wrapping_rem(right)),
+        '+' => left.checked_add(right),
+        '-' => left.checked_sub(right),
+        '*' => left.checked_mul(right),
+        '&' => Some(left & right),
+        _ => Some(left | right),
+    })
+}

@@ -1,0 +1,236 @@
+//! The functions that tell of the catalog's objects and of the session, and the names that OIDs are shown as.
+
+use std::collections::BTreeMap;
+
+use super::{Call, Function, Run, function};
+use crate::catalog::{Class, hash};
+use crate::names::{parts, quote};
+use crate::{Result, Type, Type as T, Value, error, tables};
+
+/// Settings that clients ask for, and that hold unless the session has its own.
+const SETTINGS: &[(&str, &str)] = &[
+    ("default_table_access_method", "heap"),
+    ("jit", "off"),
+    ("max_identifier_length", "63"),
+    ("max_index_keys", "32"),
+    ("server_version", "15.0"),
+    ("server_version_num", "150000"),
+];
+
+const VERSION: &str = concat!("PostgreSQL 15.0 (Streamkeeper ", env!("CARGO_PKG_VERSION"), "), 64-bit");
+
+/// Who may do what is decided when they do it, so all privileges are said to be there.
+const PRIVILEGES: &str = "has_table_privilege has_schema_privilege has_database_privilege has_column_privilege \
+    has_any_column_privilege has_function_privilege has_sequence_privilege has_type_privilege pg_has_role";
+
+/// These describe objects of kinds that do not exist.
+const ABSENT: &str = "pg_get_ruledef pg_get_triggerdef pg_get_partkeydef pg_get_statisticsobjdef_columns \
+    pg_get_statisticsobjdef pg_get_function_result pg_get_function_arguments pg_get_function_identity_arguments \
+    pg_get_functiondef pg_get_function_sqlbody pg_get_partition_constraintdef shobj_description";
+
+#[rustfmt::skip]
+pub(super) static FUNCTIONS: &[Function] = &[
+    function("version", &[], T::TEXT, |_| Ok(VERSION.into())),
+    function("current_user session_user user current_role", &[], T::NAME, |c| Ok(c.run.session.user().into())),
+    function("current_database current_catalog", &[], T::NAME, |c| Ok(c.run.session.database().into())),
+    function("current_schema", &[], T::NAME, |c| Ok(c.run.session.schema().into())),
+    function("current_schemas", &[T::BOOL], T::NAMES, |c| {
+        Ok(Value::array(c.get(0).is_true().then_some("pg_catalog").into_iter().chain([c.run.session.schema()])))
+    }),
+    function("pg_backend_pid", &[], T::INT4, |c| Ok(c.run.session.process_id().into())),
+    function("pg_is_in_recovery", &[], T::BOOL, |_| Ok(false.into())),
+    function("pg_my_temp_schema", &[], T::OID, |_| Ok(0.into())),
+    function("pg_is_other_temp_schema pg_relation_is_publishable", &[T::OID], T::BOOL, |_| Ok(false.into())),
+    function("pg_advisory_unlock_all", &[], T::VOID, |_| Ok("".into())),
+    function("pg_client_encoding getdatabaseencoding", &[], T::NAME, |_| Ok("UTF8".into())),
+    function("pg_encoding_to_char", &[T::INT4], T::NAME, |c| Ok((if c.int(0) == 6 { "UTF8" } else { "" }).into())),
+    function("current_setting", &[T::TEXT, T::BOOL], T::TEXT, |c| match c.run.setting(c.str(0)) {
+        None if !c.get(1).is_true() => Err(error("42704", format!("unrecognized configuration parameter \"{}\"", c.str(0)))),
+        value => Ok(value.into()),
+    }).requiring(1),
+    function("set_config", &[T::TEXT, T::TEXT, T::BOOL], T::TEXT, |c| {
+        c.run.session.set(&c.str(0).to_lowercase(), c.str(1))?;
+        Ok(c.run.setting(c.str(0)).map_or(c.get(1).clone(), Value::from))
+    }),
+    function(PRIVILEGES, &[T::ANY, T::ANY], T::BOOL, |_| Ok(true.into())),
+    function(ABSENT, &[T::OID, T::ANY], T::TEXT, |_| Ok(Value::Null)).requiring(1),
+    function("pg_get_serial_sequence", &[T::TEXT, T::TEXT], T::TEXT, |_| Ok(Value::Null)),
+    function("pg_get_expr", &[T::TEXT, T::OID, T::BOOL], T::TEXT, |c| Ok(c.get(0).clone())).requiring(2),
+    function("pg_tablespace_location", &[T::OID], T::TEXT, |_| Ok("".into())),
+    function("pg_get_userbyid", &[T::OID], T::NAME, |c| match c.int(0) {
+        10 => Ok(c.run.session.user().into()),
+        oid => Ok(format!("unknown (OID={oid})").into()),
+    }),
+    function("pg_table_is_visible", &[T::OID], T::BOOL, |c| Ok(c.class().map(|class| c.run.is_visible(class)).into())),
+    function("pg_type_is_visible pg_function_is_visible pg_collation_is_visible pg_opclass_is_visible", &[T::OID], T::BOOL, |_| {
+        Ok(true.into())
+    }),
+    function("to_regclass", &[T::TEXT], T::REGCLASS, |c| Ok(c.run.object(c.str(0), T::REGCLASS).ok().into())),
+    function("to_regtype", &[T::TEXT], T::REGTYPE, |c| Ok(c.run.object(c.str(0), T::REGTYPE).ok().into())),
+    function("to_regnamespace", &[T::TEXT], T::REGNAMESPACE, |c| Ok(c.run.object(c.str(0), T::REGNAMESPACE).ok().into())),
+    function("obj_description", &[T::OID, T::NAME], T::TEXT, |c| {
+        let class = c.class().filter(|class| class.table.is_none() && matches!(c.str(1), "" | "pg_class"));
+        Ok(class.and_then(|class| class.relation.comment.as_deref()).into())
+    }).requiring(1),
+    function("col_description", &[T::OID, T::INT4], T::TEXT, |c| {
+        let class = c.class().filter(|class| class.table.is_none());
+        Ok(class.and_then(|class| class.relation.columns.get(place(c.int(1))?)?.comment.as_deref()).into())
+    }),
+    function("pg_get_viewdef", &[T::REGCLASS, T::ANY], T::TEXT, |c| {
+        Ok(c.class().and_then(|class| class.relation.view.as_deref()).into())
+    }).requiring(1),
+    function("pg_get_constraintdef", &[T::OID, T::BOOL], T::TEXT, |c| {
+        Ok(c.index().map(|index| format!("PRIMARY KEY ({})", index.column_list())).into())
+    }).requiring(1),
+    function("pg_get_indexdef", &[T::OID, T::INT4, T::BOOL], T::TEXT, index_definition).requiring(1),
+    function("pg_table_size pg_total_relation_size pg_relation_size", &[T::REGCLASS], T::INT8, size),
+    function("pg_indexes_size", &[T::REGCLASS], T::INT8, |c| Ok(c.class().map(|_| 0).into())),
+    function("pg_database_size pg_tablespace_size", &[T::ANY], T::INT8, |_| Ok(Value::Null)),
+    function("pg_size_pretty", &[T::INT8], T::TEXT, |c| Ok(pretty_size(c.int(0)).into())),
+    function("format_type", &[T::OID, T::INT4], T::TEXT, |c| Ok(match c.get(0) {
+        Value::Null => Value::Null,
+        Value::Int(0) => "-".into(),
+        _ => c.of().format(if c.get(1).is_null() { -1 } else { c.int(1) as i32 }).into(),
+    })).taking_nulls(),
+    function("_type_name", &[T::OID], T::NAME, |c| Ok(c.of().typname().into())),
+    function("_type_size", &[T::OID], T::INT2, |c| Ok(c.of().size().into())),
+    function("_type_storage", &[T::OID], T::CHAR, |c| Ok(c.of().storage().into())),
+    function("_type_collation", &[T::OID], T::OID, |c| Ok(c.of().collation().into())),
+    function("_type_element", &[T::OID], T::OID, |c| Ok(c.of().element().map_or(0, |element| element.0).into())),
+    function("_pg_char_max_length", &[T::OID, T::INT4], T::INT4, |c| {
+        Ok((matches!(c.of(), T::VARCHAR | T::BPCHAR) && c.int(1) >= 4).then(|| c.int(1) - 4).into())
+    }),
+    function("_pg_numeric_precision", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.of() {
+        T::NUMERIC if c.int(1) >= 4 => ((c.int(1) - 4) >> 16).into(),
+        T::FLOAT4 => 24.into(),
+        T::FLOAT8 => 53.into(),
+        of => of.is_integer().then(|| of.size() * 8).into(),
+    })),
+    function("_pg_numeric_scale", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.of() {
+        T::NUMERIC if c.int(1) >= 4 => ((c.int(1) - 4) & 0xffff).into(),
+        of => of.is_integer().then_some(0).into(),
+    })),
+    function("_pg_datetime_precision", &[T::OID, T::INT4], T::INT4, |c| Ok(match c.of() {
+        T::DATE => 0.into(),
+        T::TIME | T::TIMESTAMP | T::TIMESTAMPTZ if c.int(1) >= 0 => c.int(1).into(),
+        T::TIME | T::TIMESTAMP | T::TIMESTAMPTZ | T::INTERVAL => 6.into(),
+        _ => Value::Null,
+    })),
+];
+
+fn place(number: i64) -> Option<usize> {
+    usize::try_from(number).ok()?.checked_sub(1)
+}
+
+/// The object that the first argument names.
+impl<'b> Call<'_, 'b> {
+    fn class(&self) -> Option<&'b Class> {
+        self.run.catalog.classes.get(&self.get(0).oid())
+    }
+
+    fn index(&self) -> Option<&'b Class> {
+        self.class().filter(|class| class.table.is_some())
+    }
+
+    fn of(&self) -> Type {
+        Type(self.get(0).oid())
+    }
+}
+
+fn index_definition(call: &mut Call) -> Result<Value> {
+    let Some(index) = call.index() else { return Ok(Value::Null) };
+    if let Some(place) = place(call.int(1)) {
+        return Ok(index.columns().get(place).map_or(String::new(), |column| quote(&column.name)).into());
+    }
+    let is_short = call.get(2).is_true() && call.run.is_visible(index);
+    let schema = if is_short { String::new() } else { quote(&index.relation.schema) + "." };
+    let (name, table) = (quote(&index.name), quote(&index.relation.name));
+    Ok(format!("CREATE UNIQUE INDEX {name} ON {schema}{table} USING btree ({})", index.column_list()).into())
+}
+
+fn size(call: &mut Call) -> Result<Value> {
+    let Some(class) = call.class() else { return Ok(Value::Null) };
+    if class.table.is_some() || class.relation.view.is_some() || tables::is_system(&class.relation.schema) {
+        return Ok(0.into());
+    }
+    // The session asks other processes, which is worth many steps.
+    call.run.work(2_000)?;
+    Ok(call.run.session.size(&class.relation).and_then(|(_, bytes)| i64::try_from(bytes).ok()).into())
+}
+
+/// The size in the first unit in which it is below 10,240.
+fn pretty_size(bytes: i64) -> String {
+    let (sign, bytes) = (bytes.signum(), bytes.unsigned_abs());
+    let rounded = |power: u32| if power == 0 { bytes } else { (bytes >> (10 * power - 1)).div_ceil(2) };
+    let power = (0..5).find(|power| rounded(*power) < 10_240).unwrap_or(5);
+    format!("{} {}", sign * rounded(power) as i64, ["bytes", "kB", "MB", "GB", "TB", "PB"][power as usize])
+}
+
+impl Run<'_> {
+    fn setting(&self, name: &str) -> Option<String> {
+        let name = name.to_lowercase();
+        let fixed = || SETTINGS.iter().find(|setting| setting.0 == name).map(|setting| setting.1.to_owned());
+        let path = || (name == "search_path").then(|| quote(self.session.schema()));
+        self.session.setting(&name).or_else(fixed).or_else(path)
+    }
+
+    pub(super) fn settings(&self) -> BTreeMap<String, String> {
+        SETTINGS
+            .iter()
+            .map(|&(name, value)| (name.to_owned(), value.to_owned()))
+            .chain(self.session.settings())
+            .collect()
+    }
+
+    fn is_visible(&self, class: &Class) -> bool {
+        class.relation.schema == "pg_catalog" || class.relation.schema == self.session.schema()
+    }
+
+    /// An OID as a value of one of the types that show a name.
+    pub(super) fn named(&self, oid: u32, kind: Type) -> Value {
+        let name = match kind {
+            _ if oid == 0 => Some("-".to_owned()),
+            Type::REGCLASS => self.catalog.classes.get(&oid).map(|class| match self.is_visible(class) {
+                true => quote(&class.name),
+                false => format!("{}.{}", quote(&class.relation.schema), quote(&class.name)),
+            }),
+            Type::REGTYPE => Some(Type(oid).name()).filter(|name| *name != "???").map(str::to_owned),
+            Type::REGNAMESPACE => {
+                self.catalog.schemas.iter().find(|schema| *schema.1 == oid).map(|schema| quote(schema.0))
+            }
+            Type::REGROLE if oid == 10 => Some(quote(self.session.user())),
+            _ => None,
+        };
+        Value::Reg(oid, name.unwrap_or_else(|| oid.to_string()).into())
+    }
+
+    /// The object of that name or number.
+    pub(super) fn object(&self, text: &str, kind: Type) -> Result<Value> {
+        let missing = |code, what: &str| error(code, format!("{what} \"{text}\" does not exist"));
+        if let Ok(oid) = text.parse() {
+            return Ok(self.named(oid, kind));
+        }
+        if kind == Type::REGTYPE {
+            return Ok(self.named(Type::named(text).ok_or_else(|| missing("42704", "type"))?.0, kind));
+        }
+        let mut parts = parts(text).map_err(|_| error("42602", "invalid name syntax"))?;
+        let (name, schema) = (parts.pop().unwrap_or_default(), parts.pop());
+        let oid = match kind {
+            Type::REGCLASS => {
+                let find = |schema: &str| self.catalog.by_name.get(&(schema.to_owned(), name.clone()));
+                let found = schema
+                    .as_deref()
+                    .map_or_else(|| find("pg_catalog").or_else(|| find(self.session.schema())), find);
+                *found.ok_or_else(|| missing("42P01", "relation"))?
+            }
+            Type::REGNAMESPACE => {
+                *self.catalog.schemas.get(&name).ok_or_else(|| missing("3F000", "schema"))?
+            }
+            Type::REGROLE if name == self.session.user() => 10,
+            Type::REGROLE => return Err(missing("42704", "role")),
+            // Functions are not listed. Clients only compare their names, such as that of `array_in`.
+            _ => return Ok(Value::Reg(hash(&name), name.into())),
+        };
+        Ok(self.named(oid, kind))
+    }
+}

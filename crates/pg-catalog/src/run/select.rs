@@ -1,0 +1,327 @@
+//! Computes the rows of a query. Each stage of a `SELECT` makes a list of frames: the rows of its registers.
+
+use std::cmp::Ordering;
+use std::collections::{HashMap, HashSet};
+use std::rc::Rc;
+
+use sqlparser::ast::SetOperator;
+
+use super::{MAX_DEPTH, Run};
+use crate::plan::{Aggregate, Body, Direction, Expr, Query, Row, Rows, Select, Source, Step};
+use crate::tables::Store;
+use crate::{Result, Value, error};
+
+/// The rows of a step that pass its filters, by their keys.
+pub(super) type Index = HashMap<Vec<Value>, Vec<Row>>;
+
+/// A row for each step, and then those of the aggregates and of the windows, as far as they are computed.
+type Frame = Vec<Row>;
+
+/// What an allocation costs beside its contents, with the pointer to it.
+const OVERHEAD: usize = 48;
+
+fn compare<'a>(keys: impl Iterator<Item = (&'a Value, &'a Value, Direction)>) -> Ordering {
+    let mut orders = keys.map(|(a, b, direction)| {
+        let is_reversed =
+            if a.is_null() || b.is_null() { direction.nulls_first } else { direction.is_descending };
+        if is_reversed { b.cmp(a) } else { a.cmp(b) }
+    });
+    orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+}
+
+fn sort<T>(items: &mut [(Vec<Value>, T)], order: &[(Expr, Direction)]) {
+    items.sort_by(|a, b| compare(a.0.iter().zip(&b.0).zip(order).map(|((a, b), by)| (a, b, by.1))));
+}
+
+impl Run<'_> {
+    pub(super) fn rows(&mut self, query: &Query) -> Result<Rows> {
+        if let Some(rows) = &self.results[query.id] {
+            return Ok(rows.clone());
+        }
+        self.depth += 1;
+        if self.depth > MAX_DEPTH {
+            return Err(error("54001", "stack depth limit exceeded"));
+        }
+        self.work(10)?;
+        let rows = Rows::from(match &query.body {
+            Body::Select(select) => self.select(select, query.columns.len())?,
+            Body::Values(rows) => {
+                rows.iter().map(|row| self.kept(row).map(Row::from)).collect::<Result<_>>()?
+            }
+            Body::Set { operator, is_all, left, right, work } => {
+                self.set(*operator, *is_all, left, right, *work)?
+            }
+        });
+        self.depth -= 1;
+        if query.outer.is_empty() {
+            self.results[query.id] = Some(rows.clone());
+        }
+        Ok(rows)
+    }
+
+    /// Evaluates values that are kept for a while.
+    fn kept<'e>(&mut self, exprs: impl IntoIterator<Item = &'e Expr>) -> Result<Vec<Value>> {
+        let values = self.values(exprs)?;
+        self.allocate(OVERHEAD + size_of_val(&*values))?;
+        Ok(values)
+    }
+
+    fn set(
+        &mut self,
+        operator: SetOperator,
+        is_all: bool,
+        left: &Query,
+        right: &Query,
+        work: Option<usize>,
+    ) -> Result<Vec<Row>> {
+        let mut seen = HashSet::new();
+        let mut fresh = |run: &mut Self, query: &Query| -> Result<Vec<Row>> {
+            let rows = run.rows(query)?;
+            run.allocate(rows.len() * OVERHEAD)?;
+            rows.iter()
+                .filter(|_| !is_all)
+                .flat_map(|row| row.iter())
+                .try_for_each(|value| run.pass(value))?;
+            Ok(rows.iter().filter(|row| is_all || seen.insert(Row::clone(row))).cloned().collect())
+        };
+        let mut rows = fresh(self, left)?;
+        if let Some(work) = work {
+            let mut done = 0;
+            while done < rows.len() {
+                self.results[work] = Some(rows[done..].into());
+                done = rows.len();
+                rows.extend(fresh(self, right)?);
+            }
+        } else if operator == SetOperator::Union {
+            rows.extend(fresh(self, right)?);
+        } else {
+            let others = self.rows(right)?;
+            others.iter().flat_map(|row| row.iter()).try_for_each(|value| self.pass(value))?;
+            let others: HashSet<_> = others.iter().collect();
+            rows.retain(|row| others.contains(row) == (operator == SetOperator::Intersect));
+        }
+        Ok(rows)
+    }
+
+    fn source(&mut self, source: &Source) -> Result<Rows> {
+        Ok(match source {
+            Source::Store(Store::Settings) => self
+                .settings()
+                .into_iter()
+                .map(|(name, value)| Row::from([name.into(), value.into()]))
+                .collect(),
+            Source::Store(store) => self.catalog.rows(*store),
+            Source::Query(query) => self.rows(query)?,
+            Source::Work(id) => self.results[*id].clone().unwrap_or_default(),
+            Source::Elements(array) => {
+                let array = self.eval(array)?;
+                self.allocate(array.items().len() * 2 * OVERHEAD)?;
+                let row = |(item, number): (&Value, i64)| match item {
+                    Value::Record(fields) => fields.iter().cloned().chain([number.into()]).collect(),
+                    _ => Row::from([item.clone(), number.into()]),
+                };
+                array.items().iter().zip(1..).map(row).collect()
+            }
+        })
+    }
+
+    fn index(&mut self, step: &Step) -> Result<Rc<Index>> {
+        if let Some(index) = &self.indexes[step.id] {
+            return Ok(index.clone());
+        }
+        let mut index = Index::new();
+        for row in self.source(&step.source)?.iter() {
+            self.registers[step.id] = row.clone();
+            if self.holds(&step.filters)? {
+                let key = self.kept(step.keys.iter().map(|key| &key.0))?;
+                if !key.iter().any(Value::is_null) {
+                    index.entry(key).or_default().push(row.clone());
+                }
+            }
+        }
+        Ok(self.indexes[step.id].insert(Rc::new(index)).clone())
+    }
+
+    fn join(&mut self, steps: &[Step], place: usize, frames: &mut Vec<Frame>) -> Result<()> {
+        let Some(step) = steps.get(place) else {
+            self.allocate(OVERHEAD + steps.len() * size_of::<Row>())?;
+            frames.push(steps.iter().map(|step| self.registers[step.id].clone()).collect());
+            return Ok(());
+        };
+        let (index, all);
+        let rows = if step.is_stable {
+            index = self.index(step)?;
+            index.get(&self.values(step.keys.iter().map(|key| &key.1))?).map_or(&[][..], Vec::as_slice)
+        } else {
+            all = self.source(&step.source)?;
+            &all
+        };
+        self.work(1 + rows.len())?;
+        self.depth += 1;
+        let mut has_match = false;
+        for row in rows {
+            self.registers[step.id] = row.clone();
+            if self.holds(&step.conditions)? {
+                has_match = true;
+                if self.holds(&step.afterwards)? {
+                    self.join(steps, place + 1, frames)?;
+                }
+            }
+        }
+        if step.is_outer && !has_match {
+            self.registers[step.id] = Row::default();
+            if self.holds(&step.afterwards)? {
+                self.join(steps, place + 1, frames)?;
+            }
+        }
+        self.depth -= 1;
+        Ok(())
+    }
+
+    fn enter(&mut self, select: &Select, frame: &Frame) {
+        for (id, row) in select.steps.iter().map(|step| step.id).chain(select.computed.id..).zip(frame) {
+            self.registers[id] = row.clone();
+        }
+    }
+
+    fn select(&mut self, select: &Select, width: usize) -> Result<Vec<Row>> {
+        let mut frames = Vec::new();
+        // An empty table ends the join before the others are multiplied.
+        let mut has_rows = self.holds(&select.guards)?;
+        for step in select.steps.iter().filter(|step| step.is_stable && !step.is_outer) {
+            has_rows = has_rows && !self.index(step)?.is_empty();
+        }
+        if has_rows {
+            self.join(&select.steps, 0, &mut frames)?;
+        }
+        if let Some(keys) = &select.group_by {
+            frames = self.group(select, keys, frames)?;
+        }
+        if !select.computed.windows.is_empty() {
+            self.number(select, &mut frames)?;
+        }
+        let mut rows = Vec::new();
+        for frame in frames {
+            self.enter(select, &frame);
+            if select.computed.sets.is_empty() {
+                rows.push(self.kept(&select.outputs)?);
+                continue;
+            }
+            let sets = self.values(&select.computed.sets)?;
+            for place in 0..sets.iter().map(|set| set.items().len()).max().unwrap_or(0) {
+                self.registers[select.computed.id + 2] =
+                    sets.iter().map(|set| set.items().get(place).cloned().into()).collect();
+                rows.push(self.kept(&select.outputs)?);
+            }
+        }
+        rows.sort_by(|a, b| {
+            compare(select.order.iter().map(|&(place, direction)| (&a[place], &b[place], direction)))
+        });
+        if let Some(places) = &select.distinct {
+            let mut seen = HashSet::new();
+            rows.retain(|row| {
+                seen.insert(places.iter().map(|place| row[*place].clone()).collect::<Vec<_>>())
+            });
+        }
+        let offset = self.count(&select.offset, "OFFSET", "2201X")?.unwrap_or(0);
+        let limit = self.count(&select.limit, "LIMIT", "2201W")?.unwrap_or(usize::MAX);
+        Ok(rows
+            .into_iter()
+            .skip(offset)
+            .take(limit)
+            .map(|row| row.into_iter().take(width).collect())
+            .collect())
+    }
+
+    fn count(&mut self, expr: &Option<Expr>, what: &str, code: &'static str) -> Result<Option<usize>> {
+        let Some(Value::Int(count)) = expr.as_ref().map(|expr| self.eval(expr)).transpose()? else {
+            return Ok(None);
+        };
+        usize::try_from(count).map(Some).map_err(|_| error(code, format!("{what} must not be negative")))
+    }
+
+    /// A frame for each group: its first, with the aggregates.
+    fn group(&mut self, select: &Select, keys: &[Expr], frames: Vec<Frame>) -> Result<Vec<Frame>> {
+        let mut groups: Vec<Vec<Frame>> = if keys.is_empty() { vec![Vec::new()] } else { Vec::new() };
+        let mut places = HashMap::new();
+        for frame in frames {
+            self.enter(select, &frame);
+            let next = places.len();
+            let place = *places.entry(self.kept(keys)?).or_insert(next);
+            groups.resize_with(groups.len().max(place + 1), Vec::new);
+            groups[place].push(frame);
+        }
+        let mut frames = Vec::new();
+        for group in groups {
+            self.allocate(select.computed.aggregates.len() * size_of::<Value>())?;
+            let aggregates =
+                select.computed.aggregates.iter().map(|aggregate| self.aggregate(select, aggregate, &group));
+            let aggregates = aggregates.collect::<Result<Row>>()?;
+            let mut frame =
+                group.into_iter().next().unwrap_or_else(|| vec![Row::default(); select.steps.len()]);
+            frame.push(aggregates);
+            self.enter(select, &frame);
+            if self.holds(&select.having)? {
+                frames.push(frame);
+            }
+        }
+        Ok(frames)
+    }
+
+    fn aggregate(&mut self, select: &Select, aggregate: &Aggregate, group: &[Frame]) -> Result<Value> {
+        let name = aggregate.name.as_str();
+        let mut inputs = Vec::new();
+        for frame in group {
+            self.enter(select, frame);
+            if self.holds(&aggregate.filter)? {
+                inputs.push((
+                    self.kept(aggregate.order.iter().map(|by| &by.0))?,
+                    self.values(&aggregate.args)?,
+                ));
+            }
+        }
+        inputs.retain(|(_, args)| name == "array_agg" || !args[0].is_null());
+        if aggregate.is_distinct {
+            inputs.sort_by(|a, b| a.1.cmp(&b.1));
+            inputs.dedup_by(|a, b| a.1 == b.1);
+        }
+        sort(&mut inputs, &aggregate.order);
+        let values = inputs.iter().map(|(_, args)| &args[0]);
+        Ok(match name {
+            "count" => (inputs.len() as i64).into(),
+            _ if inputs.is_empty() => Value::Null,
+            "sum" => values.map(Value::int).sum::<i64>().into(),
+            "min" | "bool_and" | "every" => values.min().cloned().into(),
+            "max" | "bool_or" => values.max().cloned().into(),
+            "array_agg" => Value::array(values.cloned()),
+            _ => {
+                let parts = || inputs.iter().flat_map(|(_, args)| args.iter().rev().map(Value::str)).skip(1);
+                self.allocate(parts().map(str::len).sum())?;
+                parts().collect::<String>().into()
+            }
+        })
+    }
+
+    /// Adds the values of `row_number()` to each frame.
+    fn number(&mut self, select: &Select, frames: &mut [Frame]) -> Result<()> {
+        let mut numbers = vec![Vec::new(); frames.len()];
+        for (partition, order) in &select.computed.windows {
+            let mut keyed = Vec::new();
+            for (place, frame) in frames.iter().enumerate() {
+                self.enter(select, frame);
+                keyed.push((self.kept(order.iter().map(|by| &by.0))?, (self.kept(partition)?, place)));
+            }
+            sort(&mut keyed, order);
+            let mut counts = HashMap::new();
+            for (_, (partition, place)) in keyed {
+                numbers[place]
+                    .push(Value::Int(*counts.entry(partition).and_modify(|count| *count += 1).or_insert(1)));
+            }
+        }
+        for (frame, numbers) in frames.iter_mut().zip(numbers) {
+            frame.resize(select.steps.len() + 1, Row::default());
+            frame.push(numbers.into());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,181 @@
+//! The functions of strings. One whose result can be far longer than its arguments counts the bytes before it makes them.
+
+use std::rc::Rc;
+
+use regex::{Regex, RegexBuilder};
+
+use super::{Call, Function, function};
+use crate::names::{parts, quote};
+use crate::{Result, Type, Type as T, Value, error, unsupported};
+
+const MAX_PATTERN_BYTES: usize = 1 << 18;
+
+#[rustfmt::skip]
+pub(super) static FUNCTIONS: &[Function] = &[
+    function("textcat", &[T::TEXT, T::TEXT], T::TEXT, |c| Ok([c.str(0), c.str(1)].concat().into())),
+    function("concat", &[T::ANY], T::TEXT, |c| join(c, 0, "")).taking_nulls(),
+    function("concat_ws", &[T::TEXT, T::ANY], T::TEXT, |c| match c.get(0).clone() {
+        Value::Text(separator) => join(c, 1, &separator),
+        _ => Ok(Value::Null),
+    }).taking_nulls(),
+    function("lower", &[T::TEXT], T::TEXT, |c| Ok(c.str(0).to_lowercase().into())),
+    function("upper", &[T::TEXT], T::TEXT, |c| Ok(c.str(0).to_uppercase().into())),
+    function("length char_length character_length", &[T::TEXT], T::INT4, |c| Ok((c.str(0).chars().count() as i64).into())),
+    function("octet_length", &[T::TEXT], T::INT4, |c| Ok((c.str(0).len() as i64).into())),
+    function("btrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, true, true)).requiring(1),
+    function("ltrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, true, false)).requiring(1),
+    function("rtrim", &[T::TEXT, T::TEXT], T::TEXT, |c| trim(c, false, true)).requiring(1),
+    function("starts_with", &[T::TEXT, T::TEXT], T::BOOL, |c| Ok(c.str(0).starts_with(c.str(1)).into())),
+    function("strpos", &[T::TEXT, T::TEXT], T::INT4, |c| {
+        Ok(c.str(0).split_once(c.str(1)).map_or(0, |(before, _)| before.chars().count() as i64 + 1).into())
+    }),
+    function("substr substring", &[T::TEXT, T::INT4, T::INT4], T::TEXT, |c| match c.get(2) {
+        Value::Int(..0) => Err(error("22011", "negative substring length not allowed")),
+        Value::Int(length) => Ok(between(c.str(0), c.int(1) - 1, c.int(1) - 1 + length)),
+        _ => Ok(between(c.str(0), c.int(1) - 1, i64::MAX)),
+    }).requiring(2),
+    function("left", &[T::TEXT, T::INT4], T::TEXT, |c| {
+        Ok(between(c.str(0), 0, c.int(1) + if c.int(1) < 0 { c.str(0).chars().count() as i64 } else { 0 }))
+    }),
+    function("replace", &[T::TEXT, T::TEXT, T::TEXT], T::TEXT, |c| {
+        if c.str(1).is_empty() {
+            return Ok(c.get(0).clone());
+        }
+        c.run.allocate(c.str(0).matches(c.str(1)).count().saturating_mul(c.str(2).len()))?;
+        Ok(c.str(0).replace(c.str(1), c.str(2)).into())
+    }),
+    function("quote_ident", &[T::TEXT], T::TEXT, |c| Ok(quote(c.str(0)).into())),
+    function("quote_literal", &[T::TEXT], T::TEXT, |c| {
+        let prefix = if c.str(0).contains('\\') { "E" } else { "" };
+        Ok(format!("{prefix}'{}'", c.str(0).replace('\\', "\\\\").replace('\'', "''")).into())
+    }),
+    function("parse_ident", &[T::TEXT], T::TEXTS, |c| {
+        c.run.allocate(c.str(0).matches('.').count() * 64)?;
+        Ok(Value::array(parts(c.str(0))?))
+    }),
+    function("~", &[T::TEXT, T::TEXT], T::BOOL, |c| matches(c, format!("(?s){}", c.str(1)))),
+    function("~*", &[T::TEXT, T::TEXT], T::BOOL, |c| matches(c, format!("(?si){}", c.str(1)))),
+    function("~~", &[T::TEXT, T::TEXT, T::TEXT], T::BOOL, |c| like(c, "(?s)^")).requiring(2),
+    function("~~*", &[T::TEXT, T::TEXT, T::TEXT], T::BOOL, |c| like(c, "(?si)^")).requiring(2),
+    function("json_build_object", &[T::ANY], T::JSON, json_object).requiring(0).taking_nulls(),
+];
+
+fn join(call: &mut Call, first: usize, separator: &str) -> Result<Value> {
+    call.run.allocate(call.args.iter().map(|arg| arg.bytes() + separator.len()).sum())?;
+    let given = (first..call.args.len()).filter(|place| !call.get(*place).is_null());
+    Ok(given
+        .map(|place| call.get(place).text(call.data_type(place)))
+        .collect::<Vec<_>>()
+        .join(separator)
+        .into())
+}
+
+fn trim(call: &mut Call, at_start: bool, at_end: bool) -> Result<Value> {
+    call.run.work(call.str(0).len().saturating_mul(call.str(1).len()) / 64)?;
+    let characters = call.args.get(1).map_or(" ", Value::str);
+    let text = call.str(0).trim_start_matches(|c| at_start && characters.contains(c));
+    Ok(text.trim_end_matches(|c| at_end && characters.contains(c)).into())
+}
+
+/// The characters from `start` to before `end`, counted from 0.
+fn between(text: &str, start: i64, end: i64) -> Value {
+    text.chars().take(end.max(0) as usize).skip(start.max(0) as usize).collect::<String>().into()
+}
+
+fn like(call: &mut Call, start: &str) -> Result<Value> {
+    let escape = call.args.get(2).map_or("\\", Value::str);
+    if escape.chars().count() > 1 {
+        return Err(error("22025", "invalid escape string"));
+    }
+    let mut pattern = start.to_owned();
+    let mut chars = call.str(1).chars();
+    while let Some(c) = chars.next() {
+        let literal = match c {
+            _ if escape.starts_with(c) => chars
+                .next()
+                .ok_or_else(|| error("22025", "LIKE pattern must not end with escape character"))?,
+            '%' | '_' => {
+                pattern.push_str(if c == '%' { ".*" } else { "." });
+                continue;
+            }
+            _ => c,
+        };
+        pattern.push_str(&regex::escape(literal.encode_utf8(&mut [0; 4])));
+    }
+    matches(call, pattern + "$")
+}
+
+fn matches(call: &mut Call, pattern: String) -> Result<Value> {
+    call.run.work(pattern.len().saturating_mul(call.str(0).len() + 16) / 64)?;
+    let regex = match call.run.patterns.get(&pattern) {
+        Some(regex) => regex.clone(),
+        None => {
+            call.run.allocate(MAX_PATTERN_BYTES + pattern.len().saturating_mul(1_024))?;
+            let regex = Rc::new(compile(&pattern)?);
+            call.run.patterns.insert(pattern, regex.clone());
+            regex
+        }
+    };
+    Ok(regex.is_match(call.str(0)).into())
+}
+
+fn compile(pattern: &str) -> Result<Regex> {
+    // These escapes mean something else in PostgreSQL than in the library.
+    if ["\\b", "\\B", "\\<", "\\>"].iter().any(|escape| pattern.replace("\\\\", "").contains(escape)) {
+        return Err(unsupported("this escape of a regular expression"));
+    }
+    RegexBuilder::new(pattern)
+        .size_limit(MAX_PATTERN_BYTES)
+        .dfa_size_limit(MAX_PATTERN_BYTES)
+        .build()
+        .map_err(|cause| {
+            let cause = cause.to_string();
+            let cause = cause.lines().last().unwrap_or_default().trim_start_matches("error: ");
+            error("2201B", format!("invalid regular expression: {cause}"))
+        })
+}
+
+fn json_object(call: &mut Call) -> Result<Value> {
+    if call.args.len() % 2 == 1 {
+        return Err(error("22023", "argument list must have even number of elements"));
+    }
+    // An escape takes six bytes.
+    call.run.allocate(call.args.iter().map(|arg| 6 * arg.bytes()).sum())?;
+    let member = |place: usize| match call.get(place) {
+        Value::Null => Err(error("22023", format!("argument {} cannot be null", place + 1))),
+        key => {
+            let key = json_string(&key.text(call.data_type(place)));
+            Ok(format!("{key} : {}", json(call.get(place + 1), call.data_type(place + 1))))
+        }
+    };
+    Ok(format!("{{{}}}", (0..call.args.len()).step_by(2).map(member).collect::<Result<Vec<_>>>()?.join(", "))
+        .into())
+}
+
+fn json(value: &Value, data_type: Type) -> String {
+    match (value, data_type.element()) {
+        (Value::Null, _) => "null".to_owned(),
+        (Value::Bool(is), _) => is.to_string(),
+        (Value::Array(_, items), Some(element)) => {
+            format!("[{}]", items.iter().map(|item| json(item, element)).collect::<Vec<_>>().join(","))
+        }
+        (Value::Float(number), _) if number.is_finite() => value.text(data_type),
+        _ if data_type.is_integer() || data_type == Type::JSON => value.text(data_type),
+        _ => json_string(&value.text(data_type)),
+    }
+}
+
+fn json_string(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for c in text.chars() {
+        match c {
+            '"' | '\\' => quoted.extend(['\\', c]),
+            '\n' => quoted.push_str("\\n"),
+            '\r' => quoted.push_str("\\r"),
+            '\t' => quoted.push_str("\\t"),
+            ..' ' => quoted.push_str(&format!("\\u{:04x}", u32::from(c))),
+            _ => quoted.push(c),
+        }
+    }
+    quoted + "\""
+}

@@ -1,0 +1,247 @@
+//! The tables of `pg_catalog` and `information_schema`.
+//!
+//! Each is a list of expressions over the rows of one [`Store`], so that what is the same in all rows takes no memory.
+//! A column is written `name type`, or `name type=expression`. Without an expression it is the stored column of that
+//! name, or else NULL.
+
+use std::sync::{Arc, LazyLock};
+
+use crate::plan::Expr;
+use crate::{Column, Relation, Result, bind};
+
+/// A set of rows that the catalog keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Store {
+    Empty,
+    One,
+    Methods,
+    Collations,
+    Keywords,
+    Schemas,
+    Types,
+    Classes,
+    Relations,
+    Tables,
+    Views,
+    Attributes,
+    Columns,
+    KeyColumns,
+    Keys,
+    Comments,
+    /// These are the session's. It is the last of the stores.
+    Settings,
+}
+
+impl Store {
+    pub(crate) fn columns(self) -> &'static str {
+        match self {
+            Store::Empty | Store::One => "is_there bool",
+            Store::Methods => "oid oid; amname name; amtype \"char\"",
+            Store::Collations => "oid oid; collname name; collprovider \"char\"",
+            Store::Keywords => "word text",
+            Store::Schemas => "oid oid; nspname name",
+            Store::Types => {
+                "oid oid; typname name; typtype \"char\"; typcategory \"char\"; typelem oid; typarray oid; reader text"
+            }
+            Store::Classes | Store::Relations | Store::Tables | Store::Views => {
+                "relkind \"char\"; oid oid; relname name; relnamespace oid; table_schema name; relnatts int2; relhasindex bool"
+            }
+            Store::Attributes | Store::Columns | Store::KeyColumns => {
+                "relkind \"char\"; attrelid oid; attname name; atttypid oid; attnum int2; atttypmod int4; attnotnull bool;
+                table_schema name; table_name name; relname name"
+            }
+            Store::Keys => {
+                "oid oid; conname name; connamespace oid; table_schema name; indrelid oid; table_name name; indnatts int2;
+                indkey int2vector; conkey int2[]; indoption int2vector"
+            }
+            Store::Comments => "objoid oid; objsubid int4; description text",
+            Store::Settings => "name text; setting text",
+        }
+    }
+}
+
+/// A table whose columns are bound. They read the source 0.
+pub(crate) struct Table {
+    pub(crate) oid: u32,
+    pub(crate) store: Store,
+    pub(crate) relation: Arc<Relation>,
+    pub(crate) columns: Result<Vec<(String, Expr)>>,
+}
+
+pub(crate) fn is_system(schema: &str) -> bool {
+    matches!(schema, "pg_catalog" | "information_schema")
+}
+
+pub(crate) fn find(schema: &str, name: &str) -> Option<&'static Table> {
+    all().iter().find(|table| table.relation.name == name && table.relation.schema == schema)
+}
+
+pub(crate) fn all() -> &'static [Table] {
+    static ALL: LazyLock<Vec<Table>> = LazyLock::new(|| {
+        let table = |&(name, oid, store, columns): &(&str, u32, Store, &str)| {
+            let columns = bind::definition(store.columns(), columns);
+            let column = |(name, expr): &(String, Expr)| Column {
+                name: name.clone(),
+                data_type: expr.data_type,
+                modifier: -1,
+                not_null: false,
+                comment: None,
+            };
+            let relation = Relation {
+                schema: (if name.starts_with("pg_") { "pg_catalog" } else { "information_schema" })
+                    .to_owned(),
+                name: name.to_owned(),
+                columns: columns.iter().flatten().map(column).collect(),
+                primary_key: Vec::new(),
+                comment: None,
+                view: None,
+            };
+            Table { oid, store, relation: Arc::new(relation), columns }
+        };
+        DEFINITIONS.iter().map(table).collect()
+    });
+    &ALL
+}
+
+/// The name, the OID, the rows and the columns. The OIDs below 10,000 are PostgreSQL's; the one role has the OID 10.
+#[rustfmt::skip]
+const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
+    ("pg_namespace", 2615, Store::Schemas, "oid oid; nspname name; nspowner oid=10; nspacl text[]"),
+    ("pg_class", 1259, Store::Classes, r#"oid oid; relname name; relnamespace oid; reltype oid=0; reloftype oid=0;
+        relowner oid=10; relam oid=CASE relkind WHEN 'r' THEN 2 WHEN 'i' THEN 403 ELSE 0 END; relfilenode oid=0;
+        reltablespace oid=0; relpages int4=0; reltuples float4=-1; relallvisible int4=0; reltoastrelid oid=0;
+        relhasindex bool; relisshared bool=false; relpersistence "char"='p'; relkind "char"; relnatts int2;
+        relchecks int2=0; relhasrules bool=false; relhastriggers bool=false; relhassubclass bool=false;
+        relrowsecurity bool=false; relforcerowsecurity bool=false; relispopulated bool=true; relreplident "char"='d';
+        relispartition bool=false; relrewrite oid=0; relacl text[]; reloptions text[]; relpartbound text"#),
+    ("pg_attribute", 1249, Store::Attributes, r#"attrelid oid; attname name; atttypid oid; attstattarget int4=-1;
+        attlen int2=_type_size(atttypid); attnum int2; attndims int4=(_type_element(atttypid) <> 0)::int4;
+        atttypmod int4; attstorage "char"=_type_storage(atttypid); attcompression "char"=''; attnotnull bool;
+        atthasdef bool=false; atthasmissing bool=false; attidentity "char"=''; attgenerated "char"='';
+        attisdropped bool=false; attislocal bool=true; attinhcount int4=0; attcollation oid=_type_collation(atttypid);
+        attacl text[]; attoptions text[]; attfdwoptions text[]"#),
+    ("pg_type", 1247, Store::Types, r#"oid oid; typname name; typnamespace oid=11; typowner oid=10;
+        typlen int2=_type_size(oid); typbyval bool=_type_size(oid) BETWEEN 1 AND 8; typtype "char"; typcategory "char";
+        typisdefined bool=true; typdelim "char"=','; typrelid oid=0; typelem oid; typarray oid; typinput regproc=reader;
+        typoutput regproc=substr(reader, 1, length(reader) - 2) || 'out';
+        typreceive regproc=substr(reader, 1, length(reader) - 2) || 'recv';
+        typsend regproc=substr(reader, 1, length(reader) - 2) || 'send'; typstorage "char"=_type_storage(oid);
+        typnotnull bool=false; typbasetype oid=0; typtypmod int4=-1; typndims int4=0;
+        typcollation oid=_type_collation(oid); typdefaultbin text; typdefault text; typacl text[]"#),
+    ("pg_index", 2610, Store::Keys, "indexrelid oid=oid; indrelid oid; indnatts int2; indnkeyatts int2=indnatts;
+        indisunique bool=true; indnullsnotdistinct bool=false; indisprimary bool=true; indisexclusion bool=false;
+        indimmediate bool=true; indisclustered bool=false; indisvalid bool=true; indcheckxmin bool=false;
+        indisready bool=true; indislive bool=true; indisreplident bool=false; indkey int2vector;
+        indcollation oidvector=indoption; indclass oidvector=indoption; indoption int2vector; indexprs text; indpred text"),
+    ("pg_constraint", 2606, Store::Keys, r#"oid oid; conname name; connamespace oid; contype "char"='p';
+        condeferrable bool=false; condeferred bool=false; convalidated bool=true; conrelid oid=indrelid; contypid oid=0;
+        conindid oid=oid; conparentid oid=0; confrelid oid=0; confupdtype "char"=' '; confdeltype "char"=' ';
+        confmatchtype "char"=' '; conislocal bool=true; coninhcount int4=0; connoinherit bool=true; conkey int2[];
+        confkey int2[]; conexclop oid[]; conbin text"#),
+    ("pg_description", 2609, Store::Comments, "objoid oid; classoid oid=1259; objsubid int4; description text"),
+    ("pg_am", 2601, Store::Methods, r#"oid oid; amname name; amhandler regproc; amtype "char""#),
+    ("pg_collation", 3456, Store::Collations, r#"oid oid; collname name; collnamespace oid=11; collowner oid=10;
+        collprovider "char"; collisdeterministic bool=true; collencoding int4=-1; collcollate text; collctype text;
+        colliculocale text"#),
+    ("pg_database", 1262, Store::One, r#"oid oid=5; datname name=current_database(); datdba oid=10; encoding int4=6;
+        datlocprovider "char"='c'; datistemplate bool=false; datallowconn bool=true; datconnlimit int4=-1;
+        dattablespace oid=1663; datcollate text='C'; datctype text='C'; daticulocale text; datacl text[]"#),
+    ("pg_tablespace", 1213, Store::One,
+        "oid oid=1663; spcname name='pg_default'; spcowner oid=10; spcacl text[]; spcoptions text[]"),
+    ("pg_roles", 12_000, Store::One, "rolname name=current_user; rolsuper bool=false; rolinherit bool=true;
+        rolcreaterole bool=false; rolcreatedb bool=false; rolcanlogin bool=true; rolreplication bool=false;
+        rolconnlimit int4=-1; rolpassword text='********'; rolvaliduntil timestamptz; rolbypassrls bool=false;
+        rolconfig text[]; oid oid=10"),
+    ("pg_user", 12_001, Store::One, "usename name=current_user; usesysid oid=10; usecreatedb bool=false;
+        usesuper bool=false; userepl bool=false; usebypassrls bool=false; passwd text='********'; valuntil timestamptz;
+        useconfig text[]"),
+    ("pg_settings", 12_002, Store::Settings, "name text; setting text; unit text; category text; short_desc text;
+        context text='user'; vartype text='string'; source text='default'"),
+    ("pg_tables", 12_003, Store::Tables, "schemaname name=table_schema; tablename name=relname;
+        tableowner name=current_user; tablespace name; hasindexes bool=relhasindex; hasrules bool=false;
+        hastriggers bool=false; rowsecurity bool=false"),
+    ("pg_views", 12_004, Store::Views, "schemaname name=table_schema; viewname name=relname;
+        viewowner name=current_user; definition text=pg_get_viewdef(oid)"),
+    ("pg_indexes", 12_005, Store::Keys, "schemaname name=table_schema; tablename name=table_name;
+        indexname name=conname; tablespace name; indexdef text=pg_get_indexdef(oid)"),
+    ("pg_keywords", 12_006, Store::Keywords, "word text"),
+
+    ("schemata", 13_001, Store::Schemas, "catalog_name name=current_database(); schema_name name=nspname;
+        schema_owner name=current_user; default_character_set_name name; sql_path varchar"),
+    ("tables", 13_002, Store::Relations, "table_catalog name=current_database(); table_schema name;
+        table_name name=relname;
+        table_type varchar=CASE WHEN relkind = 'v' OR table_schema = 'information_schema' THEN 'VIEW' ELSE 'BASE TABLE' END;
+        self_referencing_column_name name; reference_generation varchar; user_defined_type_catalog name;
+        user_defined_type_schema name; user_defined_type_name name; is_insertable_into varchar; is_typed varchar='NO';
+        commit_action varchar"),
+    ("views", 13_003, Store::Views, "table_catalog name=current_database(); table_schema name; table_name name=relname;
+        view_definition varchar=pg_get_viewdef(oid); check_option varchar='NONE'; is_updatable varchar='NO';
+        is_insertable_into varchar='NO'"),
+    ("columns", 13_004, Store::Columns, "table_catalog name=current_database(); table_schema name; table_name name;
+        column_name name=attname; ordinal_position int4=attnum; column_default varchar;
+        is_nullable varchar=CASE WHEN attnotnull THEN 'NO' ELSE 'YES' END;
+        data_type varchar=CASE _type_element(atttypid) WHEN 0 THEN format_type(atttypid, NULL) ELSE 'ARRAY' END;
+        character_maximum_length int4=_pg_char_max_length(atttypid, atttypmod); character_octet_length int4;
+        numeric_precision int4=_pg_numeric_precision(atttypid, atttypmod);
+        numeric_precision_radix int4=CASE WHEN atttypid = 1700 THEN 10 WHEN _pg_numeric_precision(atttypid, 0) > 0 THEN 2 END;
+        numeric_scale int4=_pg_numeric_scale(atttypid, atttypmod);
+        datetime_precision int4=_pg_datetime_precision(atttypid, atttypmod); interval_type varchar;
+        interval_precision int4; character_set_name name; collation_name name; domain_catalog name; domain_schema name;
+        domain_name name; udt_catalog name=current_database(); udt_schema name='pg_catalog';
+        udt_name name=_type_name(atttypid); dtd_identifier name=attnum::text; is_identity varchar='NO';
+        identity_generation varchar; identity_start varchar; identity_increment varchar; is_generated varchar='NEVER';
+        generation_expression varchar; is_updatable varchar='NO'"),
+    ("table_constraints", 13_005, Store::Keys, "constraint_catalog name=current_database();
+        constraint_schema name=table_schema; constraint_name name=conname; table_catalog name=current_database();
+        table_schema name; table_name name; constraint_type varchar='PRIMARY KEY'; is_deferrable varchar='NO';
+        initially_deferred varchar='NO'; enforced varchar='NO'"),
+    ("key_column_usage", 13_006, Store::KeyColumns, "constraint_catalog name=current_database();
+        constraint_schema name=table_schema; constraint_name name=relname; table_catalog name=current_database();
+        table_schema name; table_name name; column_name name=attname; ordinal_position int4=attnum;
+        position_in_unique_constraint int4"),
+    ("constraint_column_usage", 13_007, Store::KeyColumns, "table_catalog name=current_database(); table_schema name;
+        table_name name; column_name name=attname; constraint_catalog name=current_database();
+        constraint_schema name=table_schema; constraint_name name=relname"),
+
+    ("referential_constraints", 13_008, Store::Empty, "constraint_catalog name; constraint_schema name;
+        constraint_name name; unique_constraint_catalog name; unique_constraint_schema name; unique_constraint_name name;
+        match_option varchar; update_rule varchar; delete_rule varchar"),
+    ("routines", 13_009, Store::Empty, "specific_schema name; specific_name name; routine_catalog name;
+        routine_schema name; routine_name name; routine_type varchar; data_type varchar; routine_definition varchar"),
+    ("pg_matviews", 12_007, Store::Empty, "schemaname name; matviewname name; matviewowner name; tablespace name;
+        hasindexes bool; ispopulated bool; definition text"),
+    ("pg_stat_user_tables", 12_008, Store::Empty, "relid oid; schemaname name; relname name; n_live_tup int8"),
+    ("pg_attrdef", 2604, Store::Empty, "oid oid; adrelid oid; adnum int2; adbin text"),
+    ("pg_auth_members", 1261, Store::Empty, "roleid oid; member oid; grantor oid; admin_option bool"),
+    ("pg_depend", 2608, Store::Empty, r#"classid oid; objid oid; objsubid int4; refclassid oid; refobjid oid;
+        refobjsubid int4; deptype "char""#),
+    ("pg_enum", 3501, Store::Empty, "oid oid; enumtypid oid; enumsortorder float4; enumlabel name"),
+    ("pg_extension", 3079, Store::Empty, "oid oid; extname name; extowner oid; extnamespace oid; extrelocatable bool;
+        extversion text"),
+    ("pg_foreign_server", 1417, Store::Empty, "oid oid; srvname name; srvowner oid; srvfdw oid; srvoptions text[]"),
+    ("pg_foreign_table", 3118, Store::Empty, "ftrelid oid; ftserver oid; ftoptions text[]"),
+    ("pg_inherits", 2611, Store::Empty, "inhrelid oid; inhparent oid; inhseqno int4; inhdetachpending bool"),
+    ("pg_language", 2612, Store::Empty, "oid oid; lanname name; lanowner oid; lanispl bool; lanpltrusted bool"),
+    ("pg_opclass", 2616, Store::Empty, "oid oid; opcmethod oid; opcname name; opcnamespace oid; opcintype oid;
+        opcdefault bool"),
+    ("pg_partitioned_table", 3350, Store::Empty, r#"partrelid oid; partstrat "char"; partnatts int2; partattrs int2vector"#),
+    ("pg_policy", 3256, Store::Empty, r#"oid oid; polname name; polrelid oid; polcmd "char"; polpermissive bool;
+        polroles oid[]; polqual text; polwithcheck text"#),
+    ("pg_proc", 1255, Store::Empty, r#"oid oid; proname name; pronamespace oid; proowner oid; prolang oid;
+        prokind "char"; prosecdef bool; proisstrict bool; proretset bool; provolatile "char"; proparallel "char";
+        pronargs int2; prorettype oid; proargtypes oidvector; proallargtypes oid[]; proargmodes "char"[];
+        proargnames text[]; prosrc text; proacl text[]"#),
+    ("pg_publication", 6104, Store::Empty, "oid oid; pubname name; pubowner oid; puballtables bool; pubinsert bool;
+        pubupdate bool; pubdelete bool; pubtruncate bool; pubviaroot bool"),
+    ("pg_publication_namespace", 6237, Store::Empty, "oid oid; pnpubid oid; pnnspid oid"),
+    ("pg_publication_rel", 6106, Store::Empty, "oid oid; prpubid oid; prrelid oid; prqual text; prattrs int2vector"),
+    ("pg_range", 3541, Store::Empty, "rngtypid oid; rngsubtype oid; rngmultitypid oid; rngcollation oid"),
+    ("pg_rewrite", 2618, Store::Empty, r#"oid oid; rulename name; ev_class oid; ev_type "char"; ev_enabled "char""#),
+    ("pg_sequence", 2224, Store::Empty, "seqrelid oid; seqtypid oid; seqstart int8; seqincrement int8; seqmax int8;
+        seqmin int8; seqcache int8; seqcycle bool"),
+    ("pg_shdescription", 2396, Store::Empty, "objoid oid; classoid oid; description text"),
+    ("pg_statistic_ext", 3381, Store::Empty, r#"oid oid; stxrelid oid; stxname name; stxnamespace oid; stxowner oid;
+        stxstattarget int4; stxkeys int2vector; stxkind "char"[]"#),
+    ("pg_trigger", 2620, Store::Empty, r#"oid oid; tgrelid oid; tgparentid oid; tgname name; tgfoid oid; tgtype int2;
+        tgenabled "char"; tgisinternal bool; tgconstraint oid"#),
+];
