@@ -6,7 +6,7 @@ use sqlparser::ast::{
 
 use super::Binder;
 use crate::names::split;
-use crate::plan::{Aggregate, Computed, Direction, Expr, Kind};
+use crate::plan::{Aggregate, Computed, Direction, Expr, Ids, Kind};
 use crate::run::{Function, functions};
 use crate::{Error, Result, Type, Value, error, tables, unsupported};
 
@@ -125,7 +125,9 @@ impl Binder {
     ) -> Result<Expr> {
         // It is taken out of the scope meanwhile, so that an aggregate within this one is refused.
         let mut computed = std::mem::take(self.computed("aggregate functions")?);
-        self.scopes.last_mut().into_iter().for_each(|scope| scope.computed = None);
+        if let Some(scope) = self.scopes.last_mut() {
+            scope.computed = None;
+        }
         let args = match &list.args[..] {
             [FunctionArg::Unnamed(FunctionArgExpr::Wildcard)] if name == "count" => {
                 vec![Expr::constant(1, Type::INT4)]
@@ -141,6 +143,12 @@ impl Binder {
             _ => None,
         };
         let data_type = data_type.ok_or_else(|| no_function(&name, &args))?;
+        // In PostgreSQL such an aggregate belongs to the query around this one.
+        let reads: Ids = args.iter().flat_map(Expr::reads).collect();
+        let mut own = self.tables().iter().flat_map(|table| &table.columns);
+        if !reads.is_empty() && own.all(|(_, column)| column.reads().is_disjoint(&reads)) {
+            return Err(unsupported("an aggregate of an outer query's columns"));
+        }
         let order = match &list.clauses[..] {
             [] => Vec::new(),
             [FunctionArgumentClause::OrderBy(order)] => self.order(order)?,

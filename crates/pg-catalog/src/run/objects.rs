@@ -49,7 +49,9 @@ pub(super) static FUNCTIONS: &[Function] = &[
         value => Ok(value.into()),
     }).requiring(1),
     function("set_config", &[T::TEXT, T::TEXT, T::BOOL], T::TEXT, |c| {
-        c.run.session.set(&c.str(0).to_lowercase(), c.str(1))?;
+        if c.run.setting(c.str(0)).as_deref() != Some(c.str(1)) {
+            c.run.session.set(&c.str(0).to_lowercase(), c.str(1))?;
+        }
         Ok(c.run.setting(c.str(0)).map_or(c.get(1).clone(), Value::from))
     }),
     function(PRIVILEGES, &[T::ANY, T::ANY], T::BOOL, |_| Ok(true.into())),
