@@ -14,6 +14,8 @@ use crate::{Type, Value};
 
 pub(crate) type Row = Arc<[Value]>;
 pub(crate) type Rows = Arc<[Row]>;
+pub(crate) type Order = Vec<(Expr, Direction)>;
+pub(crate) type Columns = Vec<(String, Type)>;
 pub(crate) type Ids = BTreeSet<usize>;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -92,7 +94,7 @@ pub(crate) struct Query {
     pub(crate) id: usize,
     /// The registers of queries around it that it reads. Without any, its rows are computed once.
     pub(crate) outer: Ids,
-    pub(crate) columns: Vec<(String, Type)>,
+    pub(crate) columns: Columns,
     pub(crate) body: Body,
 }
 
@@ -140,7 +142,7 @@ pub(crate) struct Computed {
     pub(crate) id: usize,
     pub(crate) aggregates: Vec<Aggregate>,
     /// The partition and the order of each `row_number()`.
-    pub(crate) windows: Vec<(Vec<Expr>, Vec<(Expr, Direction)>)>,
+    pub(crate) windows: Vec<(Vec<Expr>, Order)>,
     /// Arrays, of which each row of the result gets one element.
     pub(crate) sets: Vec<Expr>,
 }
@@ -157,7 +159,7 @@ pub(crate) struct Aggregate {
     pub(crate) args: Vec<Expr>,
     pub(crate) is_distinct: bool,
     pub(crate) filter: Option<Expr>,
-    pub(crate) order: Vec<(Expr, Direction)>,
+    pub(crate) order: Order,
 }
 
 #[derive(Debug)]

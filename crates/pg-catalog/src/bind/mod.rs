@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use sqlparser::ast;
 
-use crate::plan::{Computed, Expr, Kind, Query};
+use crate::plan::{Columns, Computed, Expr, Kind, Query};
 use crate::{Prepared, Result, Type, Value, error, parse, unsupported};
 
 const MAX_DEPTH: usize = 1_000;
@@ -46,7 +46,7 @@ struct Binder {
     copied: usize,
     parameters: Vec<Type>,
     scopes: Vec<Scope>,
-    withs: Vec<(String, Vec<(String, Type)>, With)>,
+    withs: Vec<(String, Columns, With)>,
     /// Each register that was read so far. It tells which of them a subquery depends on.
     read: Vec<usize>,
 }

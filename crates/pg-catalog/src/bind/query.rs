@@ -10,12 +10,10 @@ use super::call::direction;
 use super::from::{Item, Joined, rename};
 use super::{Binder, Scope, With, columns_of, common, joins, missing_table, or_text};
 use crate::names::{column_name, fold, split};
-use crate::plan::{Body, Computed, Expr, Ids, Kind, Query, Select, Source};
+use crate::plan::{Body, Columns, Computed, Expr, Ids, Kind, Query, Select, Source};
 use crate::{Result, Type, error, unsupported};
 
 const MAX_COLUMNS: usize = 1_664;
-
-type Columns = Vec<(String, Type)>;
 
 /// The clauses that follow a query's body.
 #[derive(Default, Clone, Copy)]
