@@ -79,6 +79,11 @@ pub const PROCESSES: &[Setting] = &[
     .otherwise("`rest.port`"),
     setting("sql-gateway.session.max-num", Kind::Integer(0, 1_000_000), "1000", "sessions of the [SQL Gateway](gateway.md) that a JobManager has at once; 0: it has none"),
     setting("sql-gateway.session.idle-timeout", Kind::Duration, "10 min", "such a session ends when its client has not been heard of for so long; 0: never"),
+    setting("sql.postgres.port", PORT, "", "the port at which a JobManager speaks [PostgreSQL's protocol](postgres.md); 0: a free one").otherwise("none"),
+    setting("sql.postgres.bind-address", Kind::Text, "", "the address on which it does; without logins, only one of this machine's loopback")
+        .otherwise("`rest.bind-address` with logins, 127.0.0.1 without"),
+    setting("sql.postgres.max-connections", Kind::Integer(1, 100_000), "1024", "clients that it has at once"),
+    setting("sql.postgres.max-queries", Kind::Integer(1, 10_000), "32", "queries that it runs for them at once, besides lookups by key; others wait"),
     setting("taskmanager.host", Kind::Text, "localhost", "the host at which others reach a TaskManager"),
     setting("taskmanager.data.port", PORT, "0", "the port at which others reach a TaskManager; 0: a free one"),
     setting("taskmanager.bind-host", Kind::Text, "127.0.0.1", "the address on which a TaskManager listens"),
@@ -215,6 +220,20 @@ impl ClusterConfig {
     pub fn gateway_limits(&self) -> (usize, Duration) {
         let sessions = usize::try_from(self.0.integer("sql-gateway.session.max-num")).unwrap_or_default();
         (sessions, self.0.duration("sql-gateway.session.idle-timeout"))
+    }
+
+    /// Host and port at which PostgreSQL's protocol is spoken; `None`: it is not.
+    pub fn postgres_bind(&self) -> Option<(String, u16)> {
+        self.0.get("sql.postgres.port").filter(|port| !port.is_empty())?;
+        let otherwise = if self.has_rest_login() { self.text("rest.bind-address") } else { "127.0.0.1" };
+        let host = self.0.get("sql.postgres.bind-address").filter(|host| !host.is_empty());
+        Some((host.unwrap_or(otherwise).to_owned(), self.port("sql.postgres.port")))
+    }
+
+    /// How many connections there are at that port at most, and how many queries that run.
+    pub fn postgres_limits(&self) -> (usize, usize) {
+        let number = |key| usize::try_from(self.0.integer(key)).unwrap_or_default();
+        (number("sql.postgres.max-connections"), number("sql.postgres.max-queries"))
     }
 
     /// Where the REST API listens: at the first of these addresses that is free.

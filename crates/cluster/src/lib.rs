@@ -53,5 +53,5 @@ pub use jobmanager::{
 pub use planner::{PlanError, Planned, Planner, QUERY};
 pub use rest::{RestListener, RestOptions, RestServer};
 pub use rpc::{Heartbeat, TaskProgress};
-pub use sealed::{has_plain_passwords, is_sealed, opened, shown_script};
+pub use sealed::{has_plain_passwords, is_sealed, open_catalog, opened, shown_script};
 pub use taskmanager::{TaskManager, TaskManagerOptions};

@@ -83,7 +83,7 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
 }
 
 /// Tables and views as they are planned. What cannot be opened stays as it is: only whoever connects needs it.
-pub(crate) fn open_catalog(catalog: &Catalog) -> Catalog {
+pub fn open_catalog(catalog: &Catalog) -> Catalog {
     let sealed = catalog.objects().filter(|(_, _, object)| object.value.statement.contains(MARK));
     let changes: Vec<Change> = sealed
         .map(|(database, name, object)| {

@@ -11,7 +11,7 @@ use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret};
 use streamkeeper_cluster::logs::{LogFiles, LogPlace, Printed, RotatingFile};
 use streamkeeper_cluster::network::{NetworkEnvironment, NetworkSettings};
 use streamkeeper_cluster::rest::GatewayLimits;
-use streamkeeper_cluster::rest::{KeeperMetrics, RestListener, RestOptions, RestServer, RestTls};
+use streamkeeper_cluster::rest::{KeeperMetrics, RestListener, RestOptions, RestServer, RestTls, Security};
 use streamkeeper_cluster::{
     JobManager, JobManagerHandle, JobManagerOptions, Planner, TaskManager, TaskManagerOptions,
 };
@@ -229,6 +229,11 @@ impl ClusterProcess {
     /// Of a JobManager: what clients do with it.
     pub fn handle(&self) -> Option<JobManagerHandle> {
         self.job_manager.as_ref().map(|(job_manager, _)| job_manager.handle())
+    }
+
+    /// Of a JobManager: whom its REST API lets in.
+    pub fn security(&self) -> Option<&Security> {
+        self.job_manager.as_ref().map(|(_, rest)| rest.security())
     }
 
     /// Leaves the cluster.

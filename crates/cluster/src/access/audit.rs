@@ -90,7 +90,7 @@ impl Audit {
     }
 
     /// Writes a line, before the answer goes out.
-    pub(crate) fn write(&self, entry: &Entry, is_refused: bool) {
+    pub fn write(&self, entry: &Entry, is_refused: bool) {
         let short = |text: &str| match text.char_indices().nth(MAX_TEXT) {
             Some((end, _)) => format!("{}…", &text[..end]),
             None => text.to_owned(),

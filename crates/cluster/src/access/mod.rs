@@ -22,6 +22,7 @@ use streamkeeper_tls::renewed::Renewed;
 use streamkeeper_tls::subject::subject_name;
 
 use self::login::Logins;
+use self::password::Hashed;
 pub use self::role::Role;
 pub use self::tokens::TokenSettings;
 use self::tokens::Tokens;
@@ -117,6 +118,25 @@ impl Access {
             }
             _ => Err(Refusal::Wrong("Authorization must be Basic or Bearer.".into())),
         }
+    }
+
+    /// What a protocol checks a user's password by. One whom there is not cannot be told from others by it.
+    pub fn password(&self, name: &str) -> Hashed {
+        let users = self.users.as_ref().map(Renewed::current);
+        let known = users.as_ref().and_then(|users| users.of_password(name));
+        known.map_or_else(|| Hashed::of_unknown(name), |(_, hashed)| hashed.clone())
+    }
+
+    /// The user whom a certificate proves that TLS has verified.
+    pub fn holder(&self, certificate: &CertificateDer<'_>) -> Option<String> {
+        let users = self.users.as_ref()?.current();
+        subject_name(certificate).filter(|subject| users.of_certificate(subject).is_some())
+    }
+
+    /// What somebody who has proven who he is may do now; `None`: he is no user any more.
+    pub fn role(&self, name: &str) -> Option<Role> {
+        let users = self.users.as_ref()?.current();
+        users.of_password(name).map(|(role, _)| role).or_else(|| users.of_certificate(name))
     }
 
     /// Whether tokens are taken.

@@ -1,19 +1,25 @@
-//! What is kept of a password: a salted sum that takes long to compute, in the text form that passlib has for it,
-//! `$pbkdf2-sha256$ROUNDS$SALT$SUM`.
+//! What is kept of a password: a salted sum that takes long to compute, as `$NAME$ROUNDS$SALT$SUM`.
+//!
+//! `scram-sha-256` has the two keys of RFC 5802, with which nobody can log in. `pbkdf2-sha256`, passlib's form, has what they are made of: whoever reads it
+//! can pass SCRAM.
 
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use ring::digest::{SHA256, digest};
+use ring::hmac;
 use ring::pbkdf2::{self, PBKDF2_HMAC_SHA256};
 use ring::rand::{SecureRandom, SystemRandom};
 
-const NAME: &str = "pbkdf2-sha256";
+const PBKDF2: &str = "pbkdf2-sha256";
+const SCRAM: &str = "scram-sha-256";
 
-/// Rounds for new passwords: a few tenths of a second.
-const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("not zero");
+/// Rounds for new passwords. Drivers of PostgreSQL compute them, and some refuse more.
+const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
 
 /// With more a login would take minutes.
 const MOST_ROUNDS: u32 = 10_000_000;
@@ -21,9 +27,17 @@ const MOST_ROUNDS: u32 = 10_000_000;
 /// See the module's page.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Hashed {
+    is_scram: bool,
     rounds: NonZeroU32,
     salt: Vec<u8>,
     sum: Vec<u8>,
+}
+
+/// StoredKey and ServerKey of a SaltedPassword.
+fn scram_keys(salted: &[u8]) -> Vec<u8> {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, salted);
+    let stored = digest(&SHA256, hmac::sign(&key, b"Client Key").as_ref());
+    [stored.as_ref(), hmac::sign(&key, b"Server Key").as_ref()].concat()
 }
 
 impl Hashed {
@@ -34,19 +48,43 @@ impl Hashed {
     pub fn new(password: &str) -> Result<Self, String> {
         let mut salt = vec![0; 16];
         SystemRandom::new().fill(&mut salt).map_err(|_| "the system gives no random bytes".to_owned())?;
-        let mut sum = vec![0; 32];
-        pbkdf2::derive(PBKDF2_HMAC_SHA256, ROUNDS, &salt, password.as_bytes(), &mut sum);
-        Ok(Self { rounds: ROUNDS, salt, sum })
+        let hashed = Self { salt, ..Self::of_nobody() };
+        Ok(Self { sum: hashed.keys_of(password), ..hashed })
+    }
+
+    fn keys_of(&self, password: &str) -> Vec<u8> {
+        let mut salted = [0; 32];
+        pbkdf2::derive(PBKDF2_HMAC_SHA256, self.rounds, &self.salt, password.as_bytes(), &mut salted);
+        scram_keys(&salted)
     }
 
     /// Whether it is this password's. Takes long.
     pub fn is_of(&self, password: &str) -> bool {
+        if self.is_scram {
+            // Sums of both, so that the time tells nothing.
+            return digest(&SHA256, &self.keys_of(password)).as_ref() == digest(&SHA256, &self.sum).as_ref();
+        }
         pbkdf2::verify(PBKDF2_HMAC_SHA256, self.rounds, &self.salt, password.as_bytes(), &self.sum).is_ok()
+    }
+
+    /// What SCRAM-SHA-256 needs: rounds, salt, and StoredKey with ServerKey behind it.
+    pub fn for_scram(&self) -> (u32, Vec<u8>, Vec<u8>) {
+        let keys = if self.is_scram { self.sum.clone() } else { scram_keys(&self.sum) };
+        (self.rounds.get(), self.salt.clone(), keys)
     }
 
     /// One that takes as long as a new one, and that no password has.
     pub(super) fn of_nobody() -> Self {
-        Self { rounds: ROUNDS, salt: vec![0; 16], sum: vec![0; 32] }
+        Self { is_scram: true, rounds: ROUNDS, salt: vec![0; 16], sum: vec![0; 64] }
+    }
+
+    /// The same with a salt of its own for each name, as if there were such a user.
+    pub(super) fn of_unknown(name: &str) -> Self {
+        static KEY: LazyLock<Option<hmac::Key>> =
+            LazyLock::new(|| hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok());
+        let salt =
+            KEY.as_ref().map_or(vec![0; 16], |key| hmac::sign(key, name.as_bytes()).as_ref()[..16].to_vec());
+        Self { salt, ..Self::of_nobody() }
     }
 }
 
@@ -60,7 +98,8 @@ impl fmt::Debug for Hashed {
 impl fmt::Display for Hashed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |bytes: &[u8]| STANDARD_NO_PAD.encode(bytes).replace('+', ".");
-        write!(f, "${NAME}${}${}${}", self.rounds, text(&self.salt), text(&self.sum))
+        let name = if self.is_scram { SCRAM } else { PBKDF2 };
+        write!(f, "${name}${}${}${}", self.rounds, text(&self.salt), text(&self.sum))
     }
 }
 
@@ -69,9 +108,9 @@ impl FromStr for Hashed {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong =
-            || format!("a password is kept as ${NAME}$ROUNDS$SALT$SUM; `streamkeeper user add` writes it");
+            || format!("a password is kept as ${SCRAM}$ROUNDS$SALT$SUM; `streamkeeper user add` writes it");
         let parts: Vec<&str> = text.split('$').collect();
-        let ["", NAME, rounds, salt, sum] = parts[..] else { return Err(wrong()) };
+        let ["", name @ (SCRAM | PBKDF2), rounds, salt, sum] = parts[..] else { return Err(wrong()) };
         let bytes = |text: &str| STANDARD_NO_PAD.decode(text.replace('.', "+")).map_err(|_| wrong());
         let rounds = rounds.parse::<NonZeroU32>().map_err(|_| wrong())?;
         if rounds.get() > MOST_ROUNDS {
@@ -79,8 +118,12 @@ impl FromStr for Hashed {
                 "a password's sum has {rounds} rounds, and more than {MOST_ROUNDS} take too long"
             ));
         }
-        let hashed = Self { rounds, salt: bytes(salt)?, sum: bytes(sum)? };
-        if hashed.sum.len() < 16 { Err(wrong()) } else { Ok(hashed) }
+        let hashed = Self { is_scram: name == SCRAM, rounds, salt: bytes(salt)?, sum: bytes(sum)? };
+        if hashed.sum.len() < 16 || hashed.is_scram && hashed.sum.len() != 64 {
+            Err(wrong())
+        } else {
+            Ok(hashed)
+        }
     }
 }
 
@@ -98,6 +141,8 @@ mod tests {
         assert_eq!((kept.to_string(), format!("{kept:?}")), (PASSLIB.to_owned(), "…".to_owned()));
         let new = Hashed::new("x").expect("random bytes");
         assert!(new.is_of("x") && new != Hashed::new("x").expect("random bytes"));
+        assert!(!new.is_of("y") && !Hashed::of_unknown("x").is_of("x"));
+        assert_eq!(kept.for_scram().2, kept.keys_of("open sesame"), "both forms serve SCRAM");
         assert_eq!(new.to_string().parse(), Ok(new));
     }
 

@@ -69,6 +69,8 @@ use tokio::sync::oneshot;
 use self::api::{Api, MAX_WORKING};
 pub use self::options::{GatewayLimits, KeeperMetrics, RestOptions};
 pub use self::tls::{RestTls, names};
+use crate::access::Access;
+use crate::access::audit::Audit;
 use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
@@ -148,7 +150,9 @@ impl RestListener {
         };
         let scheme = options.scheme();
         let secured = options.tls.as_ref().map(RestTls::secured);
+        let (access, tls) = (options.access.clone(), options.tls.clone());
         let api = Api::new(handle, options, self.address)?;
+        let security = Security { access, tls, audit: api.audit.clone() };
         let router = routes::router(api.clone());
         let (stop, stopped) = oneshot::channel::<()>();
         let Self { listener, address } = self;
@@ -169,7 +173,7 @@ impl RestListener {
             runtime.shutdown_background();
         };
         let thread = std::thread::Builder::new().name("rest".into()).spawn(serve).map_err(Error::Thread)?;
-        Ok(RestServer { address, scheme, stop: Some(stop), thread: Some(thread) })
+        Ok(RestServer { address, scheme, security, stop: Some(stop), thread: Some(thread) })
     }
 }
 
@@ -208,11 +212,23 @@ async fn end_idle_sessions(api: Arc<Api>) {
     }
 }
 
+/// Who is let in, how, and where it is written down what he does: the same for all ports that people use.
+#[derive(Debug, Clone)]
+pub struct Security {
+    /// `None`: nobody has to log in.
+    pub access: Option<Arc<Access>>,
+    /// `None`: no TLS.
+    pub tls: Option<RestTls>,
+    /// `None`: nowhere.
+    pub audit: Option<Arc<Audit>>,
+}
+
 /// A REST API that is served. Dropping it stops it.
 #[derive(Debug)]
 pub struct RestServer {
     address: SocketAddr,
     scheme: &'static str,
+    security: Security,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -229,6 +245,11 @@ impl RestServer {
     /// Where it listens.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Whom it lets in.
+    pub fn security(&self) -> &Security {
+        &self.security
     }
 
     /// The same as a URL.

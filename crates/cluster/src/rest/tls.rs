@@ -34,6 +34,11 @@ impl RestTls {
         Secured { config: Arc::new(move || sides.current().1), takes_plain: false }
     }
 
+    /// For the next connection to another port that has the same keys.
+    pub fn server(&self) -> Arc<ServerConfig> {
+        self.0.current().1
+    }
+
     pub(super) fn client(&self) -> Arc<ClientConfig> {
         self.0.current().0
     }

@@ -117,7 +117,8 @@ impl queryable::Directory for Directory {
         let place = match block_on(self.look(table)) {
             Ok(place) => place,
             Err(reason) => {
-                return last.ok_or_else(|| Trouble::Passing(format!("it is not known where it is: {reason}")));
+                return last
+                    .ok_or_else(|| Trouble::Passing(format!("it is not known where it is: {reason}")));
             }
         };
         let mut all = lock(&self.known);

@@ -157,9 +157,7 @@ impl JobHandle {
 
     /// Stops the job without a checkpoint.
     pub fn cancel(&self) {
-        lock(&self.observed).leaves = true;
-        // A job that has ended needs no cancelling.
-        let _ = self.events.send(MasterEvent::Cancel);
+        self.canceller()();
     }
 
     /// Asks for a checkpoint, a savepoint, or the job's end with one. The answer comes on another thread, later.
@@ -205,6 +203,16 @@ impl JobHandle {
     /// What changes the job's configuration from another thread.
     pub fn reconfigurer(&self) -> Reconfigurer {
         Reconfigurer(self.events.clone())
+    }
+
+    /// What stops the job while another thread waits for it.
+    pub fn canceller(&self) -> impl Fn() + Send + Sync + use<> {
+        let (observed, events) = (self.observed.clone(), self.events.clone());
+        move || {
+            lock(&observed).leaves = true;
+            // A job that has ended needs no cancelling.
+            let _ = events.send(MasterEvent::Cancel);
+        }
     }
 
     /// Waits for the end of the job: `Finished` or `Canceled`.

@@ -6,6 +6,7 @@
 mod interval;
 mod json;
 mod literals;
+pub(super) mod postgres;
 
 pub(crate) use self::json::is_json;
 
@@ -382,6 +383,14 @@ impl Binder<'_> {
                 return Err(SqlError::unsupported("a subquery as an argument", span));
             }
         };
+        if let Some(name) = name.strip_prefix(postgres::PREFIX) {
+            let args = list.args.iter().filter_map(|arg| match arg {
+                FunctionArg::Unnamed(FunctionArgExpr::Expr(arg)) => Some(arg),
+                _ => None,
+            });
+            return postgres::build(name, self.arguments(name, args.collect())?)
+                .map_err(|e| function_error(&e, span));
+        }
         let of_user = self.ctx.functions.find(&function.name)?;
         if of_user.is_none() && json::is_json_function(&name) {
             return json::bind(self, &name, list, span);

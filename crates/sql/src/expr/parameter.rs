@@ -10,6 +10,8 @@ use streamkeeper_connectors::schema::{DataType, TypeKind};
 
 use super::{ScalarExpr, literal_null};
 
+pub use super::bind::postgres::PREFIX as POSTGRES_PREFIX;
+
 const PREFIX: &str = "$parameter ";
 
 /// What stands for the parameter of this number in a query's text.
@@ -40,6 +42,7 @@ impl Parameters {
         use TypeKind as T;
         let kind = match (function, beside.map(|beside| &beside.kind)) {
             ("AND" | "OR" | "NOT", _) => T::Boolean,
+            ("EXTRACT" | "DATE_TRUNC", _) => DataType::string().kind,
             ("+" | "-", Some(T::Timestamp(_) | T::TimestampLtz(_) | T::Time(_))) => T::IntervalDayTime,
             ("*" | "/", Some(T::IntervalDayTime | T::IntervalYearMonth))
             | ("ROUND" | "SUBSTRING" | "LEFT" | "RIGHT", _) => T::Int,

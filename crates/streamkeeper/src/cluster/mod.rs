@@ -25,6 +25,7 @@ mod inspect;
 pub(crate) mod job_ids;
 mod logs;
 mod planner;
+mod postgres;
 mod printed;
 mod query;
 mod remote;

@@ -9,8 +9,8 @@ use streamkeeper::roles::{ClusterProcess, Error, on_signal, say};
 use streamkeeper_cluster::Planner;
 use streamkeeper_dataflow::config::Config;
 
-use super::configuration;
 use super::planner::SqlPlanner;
+use super::{configuration, postgres};
 use crate::Failure;
 
 /// What `streamkeeper jobmanager` and `taskmanager` are asked to do.
@@ -22,6 +22,7 @@ Keys are Flink's. Those most often needed:
   execution.checkpointing.dir             where checkpoints are kept: a directory that all processes have
   jobmanager.rpc.address, .rpc.port       where a JobManager is reached (localhost, 6123)
   rest.port                               its REST API (8081); 0 takes a free port
+  sql.postgres.port                       where it speaks PostgreSQL's protocol (nowhere)
   taskmanager.host, .data.port            where a TaskManager is reached by others (localhost, a free port)
   taskmanager.numberOfTaskSlots           how many subtasks of a job it takes (the machine's cores)
 Keys are taken from streamkeeper.yaml (in this directory, or $STREAMKEEPER_CONF), then --set.
@@ -60,19 +61,19 @@ pub(crate) struct StandaloneArgs {
 /// Runs a JobManager until it is told to stop.
 pub(crate) fn job_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
-    run(|| ClusterProcess::job_manager(&config, &planner))
+    run(&config, || ClusterProcess::job_manager(&config, &planner))
 }
 
 /// Runs a TaskManager until it is told to stop.
 pub(crate) fn task_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
-    run(|| ClusterProcess::task_manager(&config, &planner))
+    run(&config, || ClusterProcess::task_manager(&config, &planner))
 }
 
 /// Runs all of a cluster in this process until it is told to stop.
 pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
     let config = configuration(&args.role.set)?;
-    run(|| {
+    run(&config.clone(), || {
         if args.hosts.is_empty() {
             return ClusterProcess::standalone(config, &args.data_dir, args.zookeeper_port, &planner);
         }
@@ -89,15 +90,21 @@ fn planner(config: &Config, leads: bool) -> Arc<dyn Planner> {
     })
 }
 
-fn run(start: impl FnOnce() -> Result<ClusterProcess, Error>) -> Result<(), Failure> {
+fn run(config: &Config, start: impl FnOnce() -> Result<ClusterProcess, Error>) -> Result<(), Failure> {
     let failure = |error| match error {
         Error::Configuration(reason) => Failure::usage(reason),
         Error::Failed(reason) => Failure::job(reason),
     };
     let stopped = on_signal().map_err(failure)?;
     let process = start().map_err(failure)?;
-    say(process.announcement());
-    // A closed channel means the same.
-    let _ = stopped.recv();
-    process.stop().map_err(failure)
+    let door = process.handle().zip(process.security());
+    let served =
+        door.map_or(Ok(None), |(handle, security)| postgres::serve(config, handle, security)).map(|server| {
+            let port =
+                server.as_ref().map(|server| format!("; PostgreSQL's protocol on {}", server.address()));
+            say(&format!("{}{}", process.announcement(), port.unwrap_or_default()));
+            // A closed channel means the same.
+            let _ = stopped.recv();
+        });
+    served.and(process.stop().map_err(failure))
 }

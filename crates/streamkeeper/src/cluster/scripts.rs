@@ -155,7 +155,7 @@ impl Scripts {
 
     /// What scripts and sessions begin with: the cluster's configuration, and the directory of this process. What is nobody else's each process has
     /// by itself.
-    fn beginning(&self) -> Result<(Config, std::path::PathBuf), String> {
+    pub(super) fn beginning(&self) -> Result<(Config, std::path::PathBuf), String> {
         let directory =
             std::env::current_dir().map_err(|e| format!("the current directory cannot be had: {e}"))?;
         let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);

@@ -56,6 +56,8 @@ pub(super) struct ClientSession {
     inserts: Vec<String>,
     /// Bytes of the statement that has made each of its own things, by their names.
     kept: BTreeMap<String, usize>,
+    /// What the last statement has to tell a person.
+    notes: Vec<String>,
 }
 
 impl ClientSession {
@@ -71,7 +73,15 @@ impl ClientSession {
         }
         let mut session = Session::new(config);
         session.set_base_directory(directory.clone());
-        Ok(Self { session, directory, inserts: Vec::new(), kept: BTreeMap::new() })
+        Ok(Self { session, directory, inserts: Vec::new(), kept: BTreeMap::new(), notes: Vec::new() })
+    }
+
+    pub(super) fn session(&mut self) -> &mut Session {
+        &mut self.session
+    }
+
+    pub(super) fn take_notes(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.notes)
     }
 
     /// The name of what a statement makes or removes of the session's own.
@@ -102,6 +112,47 @@ impl ClientSession {
     /// Goes back to what the session began with, key by key: all at once would set the process's way to S3 as well.
     fn reset(&mut self, keys: Vec<String>) -> Result<(), SqlError> {
         keys.into_iter().try_for_each(|key| self.session.execute(&Statement::Reset(Some(key))).map(drop))
+    }
+
+    /// Plans a statement, whose text is `source`, with the cluster's tables. Gives what it changes of them as well.
+    pub(super) fn run(
+        &mut self,
+        statement: &Statement,
+        source: &str,
+        settings: &Settings,
+        catalog: &Catalog,
+    ) -> Result<(Outcome, Vec<Change>), SqlError> {
+        let of_settings = settings.keys().find_map(|key| forbidden(&Statement::Reset(Some(key.clone()))));
+        if let Some(message) = forbidden(statement).or(of_settings) {
+            return Err(SqlError::new(ErrorKind::Unsupported, message));
+        }
+        let (name, removes) = (
+            self.own_name(statement),
+            matches!(statement, Statement::Drop(_) | Statement::Reset(_) | Statement::RemoveJar(_)),
+        );
+        let adds = name.is_some() && !removes
+            || !self.inserts.is_empty() && matches!(statement, Statement::Insert(_));
+        let kept = self.kept.values().copied().chain(self.inserts.iter().map(String::len)).sum::<usize>();
+        if adds && kept + source.len() > MAX_KEPT_BYTES {
+            return Err(SqlError::new(ErrorKind::Configuration, too_much()));
+        }
+        // What is set by a statement is not put back behind it.
+        let settings = if matches!(statement, Statement::Set(Some(_)) | Statement::Reset(_)) {
+            &Settings::new()
+        } else {
+            settings
+        };
+        let loaded = catalog::load_from(catalog, &mut self.session);
+        let planned = self
+            .plan_with(statement, source, settings)
+            .map(|outcome| (outcome, loaded.changes_in(&self.session)));
+        self.session.forget_definitions();
+        match name.filter(|_| planned.is_ok()) {
+            Some(name) if removes => drop(self.kept.remove(&name)),
+            Some(name) => drop(self.kept.insert(name, source.len())),
+            None => {}
+        }
+        planned
     }
 
     /// Plans a statement with settings that hold for it alone.
@@ -146,8 +197,7 @@ impl ClientSession {
         };
         self.session.keep_results(Results::default());
         let result = self.session.execute(statement);
-        // The protocol has no place for them.
-        drop((self.session.take_warnings(), self.session.take_notes()));
+        self.notes = [self.session.take_warnings(), self.session.take_notes()].concat();
         let config = self.session.config();
         Ok(match result? {
             StatementResult::Job(job) if job.analyzes => {
@@ -208,37 +258,7 @@ impl console::Session for ClientSession {
             return Err(format!("A request has one statement, and this has {}", statements.len()).into());
         };
         let (source, statement) = (text.get(statement.span.clone()).unwrap_or_default(), &statement.node);
-        let of_settings = settings.keys().find_map(|key| forbidden(&Statement::Reset(Some(key.clone()))));
-        if let Some(message) = forbidden(statement).or(of_settings) {
-            return Err(message.to_owned().into());
-        }
-        let (name, removes) = (
-            self.own_name(statement),
-            matches!(statement, Statement::Drop(_) | Statement::Reset(_) | Statement::RemoveJar(_)),
-        );
-        let adds = name.is_some() && !removes
-            || !self.inserts.is_empty() && matches!(statement, Statement::Insert(_));
-        let kept = self.kept.values().copied().chain(self.inserts.iter().map(String::len)).sum::<usize>();
-        if adds && kept + source.len() > MAX_KEPT_BYTES {
-            return Err(too_much().into());
-        }
-        // What is set by a statement is not put back behind it.
-        let settings = if matches!(statement, Statement::Set(Some(_)) | Statement::Reset(_)) {
-            &Settings::new()
-        } else {
-            settings
-        };
-        let loaded = catalog::load_from(catalog, &mut self.session);
-        let planned = self
-            .plan_with(statement, source, settings)
-            .map(|outcome| (outcome, loaded.changes_in(&self.session)));
-        self.session.forget_definitions();
-        match name.filter(|_| planned.is_ok()) {
-            Some(name) if removes => drop(self.kept.remove(&name)),
-            Some(name) => drop(self.kept.insert(name, source.len())),
-            None => {}
-        }
-        planned.map_err(refused)
+        self.run(statement, source, settings, catalog).map_err(refused)
     }
 
     fn settings(&self) -> Settings {

@@ -263,3 +263,16 @@ pub(super) fn timestamp_diff(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     };
     Ok(Arc::new((0..a.rows).map(one).collect::<Int32Array>()))
 }
+
+/// Microseconds since 1970 of a timestamp as it is kept, whatever the time zone; or those of an interval.
+pub(super) fn micros(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    use arrow::datatypes::TimeUnit::{Microsecond, Nanosecond};
+    let input = a.values[0].array();
+    let kept = arrow_cast(input, &ArrowType::Int64)?;
+    let kept = kept.as_primitive::<Int64Type>();
+    Ok(Arc::new(match input.data_type() {
+        ArrowType::Timestamp(Microsecond, _) => kept.clone(),
+        ArrowType::Timestamp(Nanosecond, _) => kept.unary(|nanos| nanos.div_euclid(1000)),
+        _ => kept.unary(|ms| ms.saturating_mul(1000)),
+    }))
+}

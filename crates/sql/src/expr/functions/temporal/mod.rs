@@ -9,7 +9,7 @@ mod text;
 use arrow::array::{ArrayRef, Int64Array};
 use streamkeeper_connectors::schema::TypeKind;
 
-use self::fields::{extract, timestamp_diff};
+use self::fields::{extract, micros, timestamp_diff};
 use self::infer::{
     date_format_type, extract_type, part, timestamp_add, timestamp_diff_type, to_timestamp_ltz_type,
 };
@@ -28,6 +28,15 @@ pub(crate) use self::fields::floor;
 pub(crate) use self::infer::floored;
 
 pub(crate) const TABLE: &[Function] = &[
+    function(
+        "$MICROS",
+        "the microseconds of a timestamp or an interval",
+        "A",
+        |_| TypeKind::BigInt,
+        OfArguments,
+        micros,
+    )
+    .form("EXTRACT(EPOCH FROM time)"),
     function(
         "CONVERT_TZ",
         "the time of day and date of the second zone when the first shows the text's",

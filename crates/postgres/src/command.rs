@@ -1,0 +1,223 @@
+//! The statements of PostgreSQL that are about the session itself. Pure.
+
+use crate::error::{Error, Result, syntax, unsupported};
+use crate::lexer::{Cursor, Kind};
+use crate::settings;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Command {
+    Begin,
+    Commit,
+    Rollback,
+    Savepoint,
+    Release,
+    RollbackTo,
+    /// `None`: as it was at first. `is_local`: until the transaction ends.
+    Set {
+        name: String,
+        value: Option<String>,
+        is_local: bool,
+    },
+    ResetAll,
+    Show(String),
+    Declare {
+        cursor: String,
+        is_binary: bool,
+        is_held: bool,
+        query: String,
+    },
+    /// `None`: all rows. `is_move`: they are skipped.
+    Fetch {
+        cursor: String,
+        rows: Option<u64>,
+        is_move: bool,
+    },
+    /// `None`: all.
+    Close(Option<String>),
+    Deallocate(Option<String>),
+    Discard,
+    /// It has nothing to do here; its tag.
+    Nothing(&'static str),
+}
+
+/// PostgreSQL's statements that have no counterpart, by their first words.
+const REFUSED: &[&str] = &[
+    "CHECKPOINT",
+    "CLUSTER",
+    "COMMENT",
+    "COPY",
+    "DELETE",
+    "DO",
+    "GRANT",
+    "LISTEN",
+    "LOCK",
+    "MERGE",
+    "NOTIFY",
+    "PREPARE",
+    "REFRESH",
+    "REINDEX",
+    "REVOKE",
+    "TRUNCATE",
+    "UPDATE",
+    "VACUUM",
+    "CREATE INDEX",
+    "CREATE UNIQUE",
+    "CREATE EXTENSION",
+    "CREATE ROLE",
+    "CREATE USER",
+    "CREATE SCHEMA",
+    "CREATE SEQUENCE",
+    "CREATE TRIGGER",
+    "CREATE TYPE",
+    "CREATE MATERIALIZED VIEW",
+];
+
+fn unexpected(c: &Cursor<'_, '_>) -> Error {
+    syntax(c.0.first().map(|token| token.text))
+}
+
+fn name(c: &mut Cursor<'_, '_>) -> Result<String> {
+    c.name().map(|name| name.value().into_owned()).ok_or_else(|| unexpected(c))
+}
+
+fn name_or_all(c: &mut Cursor<'_, '_>) -> Result<Option<String>> {
+    if c.take(&["all"]) { Ok(None) } else { name(c).map(Some) }
+}
+
+/// The command that a text of these tokens is; `None`: it is a query, or Flink's.
+pub(crate) fn parse(text: &str, mut cursor: Cursor<'_, '_>) -> Result<Option<Command>> {
+    let c = &mut cursor;
+    let Some(first) = c.clone().of(&[Kind::Word]) else { return Ok(None) };
+    if first.is("select") {
+        return Ok(None);
+    }
+    if let Some(words) = REFUSED.iter().find(|words| c.clone().take(&words.split(' ').collect::<Vec<_>>())) {
+        let instead = if words.ends_with("VIEW") { "; use CREATE MATERIALIZED TABLE" } else { "" };
+        return Err(Error { code: "0A000", message: format!("{words} is not supported{instead}") });
+    }
+    c.0 = &c.0[1..];
+    let command = match &*first.value() {
+        "begin" | "start" if c.0.first().is_none_or(|next| !next.is("statement")) => {
+            return Ok(Some(Command::Begin));
+        }
+        word @ ("commit" | "end" | "rollback" | "abort") => {
+            c.any(&["work", "transaction"]);
+            match (c.take(&["to"]), matches!(word, "commit" | "end")) {
+                (true, false) => return Ok(Some(Command::RollbackTo)),
+                (_, true) => Command::Commit,
+                (_, false) => Command::Rollback,
+            }
+        }
+        "savepoint" => return Ok(Some(Command::Savepoint)),
+        "release" => return Ok(Some(Command::Release)),
+        "unlisten" => return Ok(Some(Command::Nothing("UNLISTEN"))),
+        "discard" if c.take(&["all"]) => Command::Discard,
+        "discard" => return Ok(Some(Command::Nothing("DISCARD"))),
+        "close" => Command::Close(name_or_all(c)?),
+        "deallocate" => {
+            c.take(&["prepare"]);
+            Command::Deallocate(name_or_all(c)?)
+        }
+        "declare" => return declare(text, c).map(Some),
+        word @ ("fetch" | "move") => fetch(c, word == "move")?,
+        "set" => return set(c),
+        "reset" if c.take(&["all"]) => Command::ResetAll,
+        "reset" => {
+            return Ok(setting(c).filter(|_| c.0.is_empty()).map(|name| Command::Set {
+                name,
+                value: None,
+                is_local: false,
+            }));
+        }
+        "show" => return Ok(setting(c).filter(|name| c.0.is_empty() && !is_flinks(name)).map(Command::Show)),
+        _ => return Ok(None),
+    };
+    if c.0.is_empty() { Ok(Some(command)) } else { Err(unexpected(c)) }
+}
+
+fn is_flinks(shown: &str) -> bool {
+    [
+        "catalogs",
+        "databases",
+        "functions",
+        "jars",
+        "jobs",
+        "models",
+        "modules",
+        "procedures",
+        "tables",
+        "views",
+    ]
+    .contains(&shown)
+}
+
+/// The name of a setting.
+fn setting(c: &mut Cursor<'_, '_>) -> Option<String> {
+    if c.take(&["time", "zone"]) {
+        return Some(settings::TIME_ZONE.to_owned());
+    }
+    if c.take(&["transaction", "isolation", "level"]) {
+        return Some("transaction_isolation".to_owned());
+    }
+    let mut name = c.name()?.value().to_lowercase();
+    while c.take(&["."]) {
+        name = format!("{name}.{}", c.name()?.value());
+    }
+    Some(name)
+}
+
+/// Flink's has its key in single quotes.
+fn set(c: &mut Cursor<'_, '_>) -> Result<Option<Command>> {
+    let is_local = c.any(&["session", "local"]) == Some("local");
+    if c.any(&["transaction", "characteristics", "constraints"]).is_some() {
+        return Ok(Some(Command::Nothing("SET")));
+    }
+    if c.any(&["role", "authorization"]).is_some() {
+        return Err(unsupported("SET ROLE"));
+    }
+    let name = match c.any(&["names", "schema"]) {
+        Some("names") => Some("client_encoding".to_owned()),
+        Some(_) => Some(settings::SEARCH_PATH.to_owned()),
+        None => setting(c),
+    };
+    let Some(name) = name else { return Ok(None) };
+    c.any(&["=", "to"]);
+    let value = match c.0 {
+        [] => return Err(unexpected(c)),
+        [only] if only.is("default") || only.is("local") => None,
+        all => {
+            Some(all.iter().map(|token| if token.is(",") { ", ".into() } else { token.value() }).collect())
+        }
+    };
+    Ok(Some(Command::Set { name, value, is_local }))
+}
+
+fn declare(text: &str, c: &mut Cursor<'_, '_>) -> Result<Command> {
+    let (cursor, is_binary) = (name(c)?, c.take(&["binary"]));
+    c.any(&["asensitive", "insensitive"]);
+    if !c.take(&["no", "scroll"]) && c.take(&["scroll"]) {
+        return Err(unsupported("DECLARE SCROLL CURSOR"));
+    }
+    let is_cursor = c.take(&["cursor"]);
+    let is_held = !c.take(&["without", "hold"]) && c.take(&["with", "hold"]);
+    match (is_cursor && c.take(&["for"]), c.0.first()) {
+        (true, Some(query)) => {
+            Ok(Command::Declare { cursor, is_binary, is_held, query: text[query.at..].to_owned() })
+        }
+        _ => Err(unexpected(c)),
+    }
+}
+
+fn fetch(c: &mut Cursor<'_, '_>, is_move: bool) -> Result<Command> {
+    c.any(&["next", "forward"]);
+    if c.any(&["prior", "first", "last", "absolute", "relative", "backward", "-"]).is_some() {
+        return Err(Error { code: "55000", message: "cursor can only scan forward".into() });
+    }
+    let count = c
+        .of(&[Kind::Number])
+        .map(|count| count.text.parse().map_err(|_| syntax(Some(count.text))))
+        .transpose()?;
+    let rows = if c.take(&["all"]) { None } else { count.or(Some(1)) };
+    c.any(&["from", "in"]);
+    Ok(Command::Fetch { cursor: name(c)?, rows, is_move })
+}

@@ -1,0 +1,72 @@
+//! What the server asks of the cluster that it stands in front of.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
+use streamkeeper_dataflow::job::JobHandle;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_sql::session::{PlannedJob, Session};
+
+use crate::error::Error;
+use crate::scram::Verifier;
+use crate::tables::Tables;
+
+/// How somebody gets in.
+#[derive(Debug)]
+pub enum Login {
+    /// Without more ado, as the user of this name.
+    Trusted(String),
+    /// By a password.
+    Password(Verifier),
+}
+
+/// For all clients.
+pub trait Cluster: Send + Sync {
+    /// What the next client has to connect with; `None`: there is no TLS.
+    fn tls(&self) -> Option<Arc<ServerConfig>>;
+
+    /// How this user gets in, who may have shown a certificate.
+    fn login(&self, user: &str, certificate: Option<&CertificateDer<'_>>) -> Login;
+
+    /// His password was wrong.
+    fn refused(&self, user: &str, from: SocketAddr);
+
+    /// A session for somebody who has got in.
+    ///
+    /// # Errors
+    /// When there can be none.
+    fn open(&self, user: &str, from: SocketAddr) -> Result<Box<dyn Engine>, Error>;
+}
+
+/// What has come of a statement of Flink SQL.
+#[derive(Debug, Default)]
+pub struct Done {
+    /// The names of its columns and its rows, if it shows something.
+    pub table: Option<(Vec<String>, Vec<Vec<Option<String>>>)>,
+    /// For a person.
+    pub notes: Vec<String>,
+}
+
+/// One client's session. Each call looks at what he may do now.
+#[allow(clippy::missing_errors_doc, reason = "each gives what the client is to be told")]
+pub trait Engine: Send {
+    /// The tables as they are: the same value for as long as they stay so.
+    fn tables(&mut self) -> Result<Arc<Tables>, Error>;
+
+    /// The session, for its settings. It need not have the cluster's tables.
+    fn session(&mut self) -> &mut Session;
+
+    /// Does something with the session while it has them.
+    fn with_tables(&mut self, work: &mut dyn FnMut(&mut Session)) -> Result<(), Error>;
+
+    /// Runs a query in this process, without checkpoints and restarts.
+    fn start(&mut self, job: PlannedJob) -> Result<JobHandle, Error>;
+
+    /// Executes a statement that is no query. `check` fails when the client does not wait any longer.
+    fn execute(&mut self, statement: &str, check: &dyn Fn() -> Result<(), Error>) -> Result<Done, Error>;
+
+    /// The rows and bytes of a materialized table.
+    fn size(&self, table: &TableName) -> Option<(u64, u64)>;
+}

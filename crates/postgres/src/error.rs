@@ -1,0 +1,76 @@
+//! Errors as PostgreSQL words them: programs go by the SQLSTATE.
+
+pub use streamkeeper_pg_catalog::Error;
+use streamkeeper_sql::error::SqlError;
+use streamkeeper_sql::expr::parameter::POSTGRES_PREFIX;
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+pub(crate) fn error(code: &'static str, message: impl Into<String>) -> Error {
+    Error { code, message: message.into() }
+}
+
+pub(crate) fn unsupported(what: impl std::fmt::Display) -> Error {
+    error("0A000", format!("{what} is not supported"))
+}
+
+pub(crate) fn syntax(near: Option<&str>) -> Error {
+    error(
+        "42601",
+        near.map_or("syntax error at end of input".to_owned(), |near| {
+            format!("syntax error at or near \"{near}\"")
+        }),
+    )
+}
+
+/// What the engine's messages say, and the SQLSTATE of that; the first that fits counts.
+const CODES: &[(&str, &str)] = &[
+    (streamkeeper_sql::session::DENIED, "42501"),
+    ("cannot be read: it has been dropped", "42P01"),
+    ("cannot be read: it has been altered", "0A000"),
+    ("` cannot be read: ", "55000"),
+    ("division by zero", "22012"),
+    ("; use TRY_CAST", "22P02"),
+    ("memory is nearly gone", "53200"),
+    ("is not being grouped", "42803"),
+    ("is ambiguous", "42702"),
+    ("No match found for function", "42883"),
+    ("Cannot apply", "42883"),
+    ("already exists", "42P07"),
+    ("is too large", "54001"),
+];
+
+/// A message of the engine, with the code that it has if none fits better.
+pub fn of_message(otherwise: &'static str, message: &str) -> Error {
+    let within = |mark: char| message.split(mark).nth(1).unwrap_or_default();
+    if message.starts_with("Column '") && message.contains("' not found") {
+        return error("42703", format!("column \"{}\" does not exist", within('\'')));
+    }
+    if (message.starts_with("table") || message.starts_with("materialized table `"))
+        && message.contains("` does not exist")
+    {
+        let name = within('`').trim_start_matches("default_catalog.").trim_start_matches("default_database.");
+        return error("42P01", format!("relation \"{name}\" does not exist"));
+    }
+    if let Some(call) = message.strip_prefix("No match found for function signature ") {
+        return error(
+            "42883",
+            format!("function {} does not exist", call.replace(['<', '>'], "").to_lowercase()),
+        );
+    }
+    let code = CODES.iter().find(|(words, _)| message.contains(words)).map_or(otherwise, |(_, code)| code);
+    error(code, message.replace(POSTGRES_PREFIX, ""))
+}
+
+/// A statement that the engine has refused.
+pub fn of_sql(refused: &SqlError) -> Error {
+    use streamkeeper_sql::error::ErrorKind::{Catalog, Configuration, Parse, Unsupported, Validation};
+    let code = match refused.kind {
+        Parse => "42601",
+        Validation => "42000",
+        Unsupported => "0A000",
+        Catalog => "42704",
+        Configuration => "22023",
+    };
+    of_message(code, &streamkeeper_dataflow::config::secret::hidden(&refused.message))
+}

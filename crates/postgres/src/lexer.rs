@@ -1,0 +1,193 @@
+//! A client's text as tokens and statements, without a tree: enough for commands and lookups, and to know how large a query is. Pure.
+
+use std::borrow::Cow;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Word,
+    /// A name in double quotes.
+    Quoted,
+    /// A string in single quotes.
+    Text,
+    Number,
+    /// `$1`.
+    Parameter,
+    /// One character.
+    Sign,
+    /// What only Flink has: a name in backticks, or a hint.
+    Flink,
+    /// A string of another form, or something that does not end.
+    Other,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Token<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) text: &'a str,
+    /// Where it begins, in bytes.
+    pub(crate) at: usize,
+}
+
+impl<'a> Token<'a> {
+    /// Whether it is this word or sign.
+    pub(crate) fn is(&self, what: &str) -> bool {
+        matches!(self.kind, Kind::Word | Kind::Sign) && self.text.eq_ignore_ascii_case(what)
+    }
+
+    /// What it stands for: without its quotes, and a word in lower case.
+    pub(crate) fn value(&self) -> Cow<'a, str> {
+        let inner = || &self.text[1..self.text.len() - 1];
+        match self.kind {
+            Kind::Quoted => inner().replace("\"\"", "\"").into(),
+            Kind::Text => inner().replace("''", "'").into(),
+            Kind::Word if self.text.bytes().any(|byte| byte.is_ascii_uppercase()) => {
+                self.text.to_ascii_lowercase().into()
+            }
+            _ => self.text.into(),
+        }
+    }
+}
+
+fn is_of_word(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80
+}
+
+/// The length of what `rest` begins with, up to its closing quote. `escapes`: a backslash takes the next byte along.
+fn quoted(rest: &[u8], escapes: bool) -> Option<usize> {
+    let mut at = 1;
+    loop {
+        match (*rest.get(at)?, rest.get(at + 1)) {
+            (byte, Some(next)) if byte == rest[0] && *next == byte => at += 2,
+            (byte, _) if byte == rest[0] => return Some(at + 1),
+            (b'\\', _) if escapes => at += 2,
+            _ => at += 1,
+        }
+    }
+}
+
+/// Comments nest.
+fn comment(rest: &[u8]) -> Option<usize> {
+    let (mut at, mut depth) = (2, 1);
+    while depth > 0 {
+        (at, depth) = match rest.get(at..at + 2)? {
+            b"/*" => (at + 2, depth + 1),
+            b"*/" => (at + 2, depth - 1),
+            _ => (at + 1, depth),
+        };
+    }
+    Some(at)
+}
+
+/// What a text begins with, and its length; no kind: it says nothing. `None`: it does not end.
+fn first(text: &str) -> Option<(Option<Kind>, usize)> {
+    let rest = text.as_bytes();
+    let run =
+        |from: usize, is: fn(u8) -> bool| from + rest[from..].iter().take_while(|byte| is(**byte)).count();
+    Some(match rest {
+        [b'-', b'-', ..] => (None, run(0, |byte| byte != b'\n')),
+        [b'/', b'*', next, ..] => ((*next == b'+').then_some(Kind::Flink), comment(rest)?),
+        [b'\'', ..] => (Some(Kind::Text), quoted(rest, false)?),
+        [b'"', ..] => (Some(Kind::Quoted), quoted(rest, false)?),
+        [b'`', ..] => (Some(Kind::Flink), quoted(rest, false)?),
+        [b'e' | b'E', b'\'', ..] => (Some(Kind::Other), 1 + quoted(&rest[1..], true)?),
+        [b'$', b'0'..=b'9', ..] => (Some(Kind::Parameter), run(1, |byte| byte.is_ascii_digit())),
+        [b'$', ..] if rest.get(run(1, is_of_word)) == Some(&b'$') => {
+            let (tag, body) = text.split_at(run(1, is_of_word) + 1);
+            (Some(Kind::Other), body.find(tag)? + 2 * tag.len())
+        }
+        [b'0'..=b'9', ..] => (Some(Kind::Number), run(0, |byte| is_of_word(byte) || byte == b'.')),
+        [byte, ..] if is_of_word(*byte) => {
+            (Some(Kind::Word), run(0, |byte| is_of_word(byte) || byte == b'$'))
+        }
+        [byte, ..] if byte.is_ascii_whitespace() => (None, 1),
+        _ => (Some(Kind::Sign), 1),
+    })
+}
+
+pub(crate) fn tokens(text: &str) -> impl Iterator<Item = Token<'_>> {
+    let mut next = 0;
+    std::iter::from_fn(move || {
+        while next < text.len() {
+            let at = next;
+            let (kind, length) = first(&text[at..]).unwrap_or((Some(Kind::Other), text.len() - at));
+            next += length;
+            if let Some(kind) = kind {
+                return Some(Token { kind, text: &text[at..next], at });
+            }
+        }
+        None
+    })
+}
+
+/// The statements of a text, without empty ones. Flink's `EXECUTE STATEMENT SET BEGIN …; END` is one.
+pub(crate) fn statements(text: &str) -> Vec<&str> {
+    let (mut all, mut span, mut is_set, mut before) = (Vec::new(), None, false, [None::<Token<'_>>; 2]);
+    for token in tokens(text) {
+        let follows = |words: [&str; 2]| {
+            before
+                .iter()
+                .zip(words)
+                .all(|(token, word)| word.is_empty() || token.is_some_and(|token| token.is(word)))
+        };
+        is_set = if is_set {
+            !(token.is("end") && follows(["", ";"]))
+        } else {
+            token.is("begin") && follows(["statement", "set"])
+        };
+        if token.is(";") && !is_set {
+            all.extend(span.take().map(|(from, to)| &text[from..to]));
+        } else {
+            span = Some((span.map_or(token.at, |(from, _)| from), token.at + token.text.len()));
+        }
+        before = [before[1], Some(token)];
+    }
+    all.extend(span.map(|(from, to)| &text[from..to]));
+    all
+}
+
+/// Goes through tokens.
+#[derive(Clone)]
+pub(crate) struct Cursor<'t, 'a>(pub(crate) &'t [Token<'a>]);
+
+impl<'a> Cursor<'_, 'a> {
+    /// Takes these words and signs, if they come next.
+    pub(crate) fn take(&mut self, words: &[&str]) -> bool {
+        let fits =
+            self.0.len() >= words.len() && self.0.iter().zip(words).all(|(token, word)| token.is(word));
+        self.0 = &self.0[if fits { words.len() } else { 0 }..];
+        fits
+    }
+
+    /// Takes the first of these that comes next.
+    pub(crate) fn any<'w>(&mut self, words: &[&'w str]) -> Option<&'w str> {
+        words.iter().copied().find(|word| self.take(&[word]))
+    }
+
+    /// Takes the next token, if it is of one of these kinds.
+    pub(crate) fn of(&mut self, kinds: &[Kind]) -> Option<Token<'a>> {
+        let (token, rest) = self.0.split_first().filter(|(token, _)| kinds.contains(&token.kind))?;
+        self.0 = rest;
+        Some(*token)
+    }
+
+    pub(crate) fn name(&mut self) -> Option<Token<'a>> {
+        self.of(&[Kind::Word, Kind::Quoted])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_semicolon_ends_a_statement_only_outside_of_quotes_comments_and_sets() {
+        let all = [
+            r#"SELECT 'a;''b', "b;""c", `c;`, E'\';', $x$;$$;$x$, $1 /* ; /* ; */ ; */ + é"#,
+            "BEGIN STATEMENT SET",
+            "EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT CASE WHEN b THEN 1 END; INSERT INTO b VALUES (1); END",
+            "SELECT 'open; to the end",
+        ];
+        assert_eq!(statements(&all.join(" ;; -- nothing;\n")), all);
+        assert!(statements(" ; /* */ ").is_empty());
+    }
+}

@@ -1,0 +1,150 @@
+//! From a connection to a client whom the server knows: TLS, the first message, and the password.
+//!
+//! Invariants: where there is TLS, nothing but a request to cancel is taken without it. No byte that came before TLS counts within it.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::BytesMut;
+use pgwire::messages::startup::{Authentication, NegotiateProtocolVersion, PasswordMessageFamily, Startup};
+use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage};
+use ring::rand::{SecureRandom, SystemRandom};
+use rustls::{ServerConnection, StreamOwned};
+
+use crate::engine::{Cluster, Login};
+use crate::error::{Result, error};
+use crate::scram::{MECHANISM, Verifier};
+use crate::wire::{Received, Socket, Stream, Wire, malformed};
+
+/// Of each message before a client is known, as in PostgreSQL.
+const MAX_BYTES: usize = 10_000;
+
+/// What stands in the place of the protocol's version.
+const CANCEL: u32 = 80_877_102;
+const TLS: u32 = 80_877_103;
+const KERBEROS: u32 = 80_877_104;
+
+/// Before somebody hears that his password is wrong.
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// What somebody has come for.
+pub(crate) enum Arrival {
+    /// To cancel the statement of the connection with this id and secret.
+    Cancel([u8; 8]),
+    Client(Box<Client>),
+}
+
+pub(crate) struct Client {
+    pub(crate) wire: Wire,
+    pub(crate) parameters: BTreeMap<String, String>,
+    /// How he gets in, or why he does not.
+    login: Result<Login>,
+}
+
+pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system gives no random bytes"))?;
+    Ok(bytes)
+}
+
+pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<Arrival> {
+    let (mut stream, tls) = (Stream::Plain(socket), cluster.tls());
+    let (code, mut frame) = loop {
+        let mut head = [0; 8];
+        stream.read_exact(&mut head)?;
+        let [length, code] =
+            [0, 4].map(|at| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]));
+        if !(8..=MAX_BYTES).contains(&(length as usize)) {
+            return Err(malformed("invalid length of startup packet"));
+        }
+        let mut frame = BytesMut::from(&head[..]);
+        frame.resize(length as usize, 0);
+        stream.read_exact(&mut frame[8..])?;
+        stream = match (code, stream, &tls) {
+            (CANCEL, ..) => return Ok(Arrival::Cancel(frame[8..].try_into().map_err(malformed)?)),
+            (TLS, Stream::Plain(mut socket), Some(tls)) => {
+                io::Write::write_all(&mut socket, b"S")?;
+                Stream::Tls(Box::new(StreamOwned::new(
+                    ServerConnection::new(tls.clone()).map_err(malformed)?,
+                    socket,
+                )))
+            }
+            (TLS | KERBEROS, mut other, _) => other.send(b"N").map(|()| other)?,
+            (_, other, _) => {
+                stream = other;
+                break (code, frame);
+            }
+        };
+    };
+    let startup =
+        Startup::decode(&mut frame, &DecodeContext::default()).ok().flatten().filter(|_| code >> 16 == 3);
+    let parameters = startup.map(|startup| startup.parameters);
+    let login = match (parameters.as_ref().map(|given| given.get("user")), &stream) {
+        (None, _) => Err(error(
+            "0A000",
+            format!("unsupported frontend protocol {}.{}: server supports 3.0", code >> 16, code & 0xffff),
+        )),
+        (Some(None), _) => Err(error("28000", "no PostgreSQL user name specified in startup packet")),
+        (_, Stream::Plain(_)) if tls.is_some() => {
+            Err(error("28000", "this server takes only connections with TLS: use sslmode=verify-full"))
+        }
+        (Some(Some(user)), Stream::Plain(_)) => Ok(cluster.login(user, None)),
+        (Some(Some(user)), Stream::Tls(tls)) => {
+            Ok(cluster.login(user, tls.conn.peer_certificates().and_then(<[_]>::first)))
+        }
+    };
+    let (mut wire, parameters) = (Wire::new(stream), parameters.unwrap_or_default());
+    let unknown: Vec<String> = parameters.keys().filter(|name| name.starts_with("_pq_.")).cloned().collect();
+    if login.is_ok() && (code & 0xffff != 0 || !unknown.is_empty()) {
+        wire.put(&NegotiateProtocolVersion::new(3 << 16, unknown))?;
+    }
+    Ok(Arrival::Client(Box::new(Client { wire, parameters, login })))
+}
+
+impl Client {
+    /// Who he is, or what he is told.
+    pub(crate) fn log_in(&mut self, cluster: &dyn Cluster, from: SocketAddr) -> io::Result<Result<String>> {
+        let user = self.parameters.get("user").cloned().unwrap_or_default();
+        Ok(match &self.login {
+            Err(refusal) => Err(refusal.clone()),
+            Ok(Login::Trusted(user)) => Ok(user.clone()),
+            Ok(Login::Password(verifier)) if has_password(&mut self.wire, verifier)? => Ok(user),
+            Ok(Login::Password(_)) => {
+                cluster.refused(&user, from);
+                std::thread::sleep(PAUSE);
+                Err(error("28P01", format!("password authentication failed for user \"{user}\"")))
+            }
+        })
+    }
+}
+
+fn has_password(wire: &mut Wire, verifier: &Verifier) -> io::Result<bool> {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let first = ask(wire, &Authentication::SASL(vec![MECHANISM.to_owned()]))?
+        .into_sasl_initial_response()
+        .map_err(malformed)?;
+    let nonce = STANDARD.encode(random::<18>()?);
+    let exchange = first
+        .data
+        .filter(|_| first.auth_method == MECHANISM)
+        .and_then(|first| verifier.begin(&text(&first), &nonce));
+    let Some(exchange) = exchange else { return Ok(false) };
+    let last = ask(wire, &Authentication::SASLContinue(exchange.challenge.clone().into()))?
+        .into_sasl_response()
+        .map_err(malformed)?;
+    let Some(signature) = verifier.finish(&exchange, &text(&last.data)) else { return Ok(false) };
+    wire.put(&Authentication::SASLFinal(signature.into())).map(|()| true)
+}
+
+fn ask(wire: &mut Wire, question: &Authentication) -> io::Result<PasswordMessageFamily> {
+    wire.put(question)?;
+    wire.send()?;
+    match wire.receive(MAX_BYTES)? {
+        Received::Message(PgWireFrontendMessage::PasswordMessageFamily(answer)) => Ok(answer),
+        _ => Err(malformed("expected SASL response")),
+    }
+}

@@ -1,0 +1,74 @@
+//! How many queries run at once. Others wait, in the order in which they came.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::error::{Result, error};
+use crate::lock;
+
+/// For a place, and between two looks at whether the client still waits.
+const PATIENCE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_millis(200));
+
+#[derive(Default)]
+struct Queue {
+    running: usize,
+    waiting: VecDeque<Arc<Condvar>>,
+}
+
+pub(crate) struct Places {
+    most: usize,
+    queue: Mutex<Queue>,
+}
+
+/// It is free again when this is dropped.
+pub(crate) struct Place(Arc<Places>);
+
+impl Places {
+    pub(crate) fn new(most: usize) -> Self {
+        Self { most, queue: Mutex::default() }
+    }
+
+    /// Whether somebody waits.
+    pub(crate) fn are_wanted(&self) -> bool {
+        !lock(&self.queue).waiting.is_empty()
+    }
+
+    /// Waits for one, until `check` fails.
+    pub(crate) fn take(self: &Arc<Self>, check: &dyn Fn() -> Result<()>) -> Result<Place> {
+        let (turn, began, mut queue) = (Arc::new(Condvar::new()), Instant::now(), lock(&self.queue));
+        queue.waiting.push_back(turn.clone());
+        let taken = loop {
+            if queue.running < self.most
+                && queue.waiting.front().is_some_and(|first| Arc::ptr_eq(first, &turn))
+            {
+                queue.running += 1;
+                break Ok(());
+            }
+            if began.elapsed() > PATIENCE.0 {
+                let (most, seconds) = (self.most, PATIENCE.0.as_secs());
+                break Err(error(
+                    "53400",
+                    format!(
+                        "too many queries: sql.postgres.max-queries is {most}, and this one has waited {seconds} s for its turn"
+                    ),
+                ));
+            }
+            if let Err(error) = check() {
+                break Err(error);
+            }
+            queue = turn.wait_timeout(queue, PATIENCE.1).unwrap_or_else(PoisonError::into_inner).0;
+        };
+        queue.waiting.retain(|other| !Arc::ptr_eq(other, &turn));
+        queue.waiting.front().into_iter().for_each(|next| next.notify_one());
+        taken.map(|()| Place(self.clone()))
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut queue = lock(&self.0.queue);
+        queue.running -= 1;
+        queue.waiting.front().into_iter().for_each(|next| next.notify_one());
+    }
+}

@@ -1,0 +1,210 @@
+//! Transactions, settings and cursors.
+//!
+//! Invariant: `TimeZone` and `search_path` say what the engine's session has as its time zone and its database, whichever of the two was set.
+
+use std::collections::BTreeMap;
+
+use streamkeeper_sql::catalog::DatabasePath;
+use streamkeeper_sql::config::time_zone;
+
+use super::{Ended, Portal, Session, Transaction};
+use crate::command::Command;
+use crate::error::{Result, error, of_sql};
+use crate::rows::{Failure, Formats, Rows, Sending};
+use crate::settings::{SEARCH_PATH, Settings, TIME_ZONE, zone_value};
+use crate::statement::Action;
+use crate::translate::quoted;
+use crate::wire::Wire;
+
+impl Session {
+    /// Takes the settings of a client's first message, also those in its `options`.
+    pub(super) fn begin_with(&mut self, given: &BTreeMap<String, String>) -> Result<()> {
+        self.follow_engine(None)?;
+        let options = given.get("options").into_iter().flat_map(|options| options.split_whitespace());
+        let options = options
+            .filter_map(|option| option.trim_start_matches("-c").trim_start_matches("--").split_once('='));
+        let is_setting = |name: &str| {
+            !["user", "database", "options", "replication"].contains(&name) && !name.starts_with("_pq_.")
+        };
+        let mut settings = self.settings.clone();
+        for (name, value) in given
+            .iter()
+            .map(|(name, value)| (&**name, &**value))
+            .filter(|(name, _)| is_setting(name))
+            .chain(options)
+        {
+            settings.set(&name.to_lowercase(), value)?;
+        }
+        self.first = settings.clone();
+        self.take_settings(settings)
+    }
+
+    /// Puts settings in force.
+    pub(super) fn take_settings(&mut self, settings: Settings) -> Result<()> {
+        if settings.get(SEARCH_PATH) != self.settings.get(SEARCH_PATH) {
+            let tables = self.engine.tables()?;
+            if let Some(database) = settings.schemas().find_map(|schema| tables.database(schema)) {
+                self.engine.execute(&format!("USE default_catalog.{}", quoted(database)), &|| Ok(()))?;
+            }
+            self.generation += 1;
+        }
+        if settings.zone() != self.settings.zone() {
+            self.engine
+                .session()
+                .set("table.local-time-zone", &settings.zone())
+                .map_err(|refused| of_sql(&refused))?;
+            self.zone = time_zone(self.engine.session().config());
+        }
+        self.settings = settings;
+        Ok(())
+    }
+
+    /// Takes over what a statement of Flink SQL may have changed. `before`: the database that was the current one.
+    pub(super) fn follow_engine(&mut self, before: Option<&DatabasePath>) -> Result<()> {
+        let (zone, now) =
+            (time_zone(self.engine.session().config()), self.engine.session().catalog().current().clone());
+        if std::mem::replace(&mut self.zone, zone) != zone {
+            self.settings.set(TIME_ZONE, &zone_value(zone))?;
+        }
+        match before {
+            Some(before) if *before != now => {
+                self.settings.set(SEARCH_PATH, self.engine.tables()?.schema(&now.database))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn show(&self, name: &str) -> Result<Rows> {
+        if name == "all" {
+            let rows: Vec<_> =
+                self.settings.all().into_iter().map(|(name, value)| vec![Some(name), Some(value)]).collect();
+            return Rows::of_texts(&["name".to_owned(), "setting".to_owned()], &rows);
+        }
+        let value = self
+            .settings
+            .get(name)
+            .ok_or_else(|| error("42704", format!("unrecognized configuration parameter \"{name}\"")))?;
+        Rows::of_texts(&[name.to_owned()], &[vec![Some(value.to_owned())]])
+    }
+
+    fn end_transaction(&mut self, commits: bool, wire: &mut Wire) -> Result<&'static str, Failure> {
+        let Some(Transaction { before, local, has_failed, has_changed }) = self.transaction.take() else {
+            return Ok(if commits { "COMMIT" } else { "ROLLBACK" });
+        };
+        self.sync();
+        if commits && !has_failed {
+            let mut settings = self.settings.clone();
+            local.iter().for_each(|name| settings.reset(name, &before));
+            return Ok(self.take_settings(settings).map(|()| "COMMIT")?);
+        }
+        if has_changed {
+            wire.put_notice("nothing is rolled back: tables are changed and jobs are submitted at once")?;
+        }
+        Ok(self.take_settings(before).map(|()| "ROLLBACK")?)
+    }
+
+    fn set(&mut self, name: &str, value: Option<&str>, is_local: bool) -> Result<()> {
+        let mut settings = self.settings.clone();
+        match value {
+            Some(value) => settings.set(name, value)?,
+            None => settings.reset(name, &self.first),
+        }
+        match &mut self.transaction {
+            Some(transaction) => {
+                transaction.local.retain(|other| other != name);
+                transaction.local.extend((is_local && settings.get(name).is_some()).then(|| name.to_owned()));
+            }
+            None if is_local => return Ok(()),
+            None => {}
+        }
+        self.take_settings(settings)
+    }
+
+    fn transaction_for(&mut self, what: &str) -> Result<&mut Transaction> {
+        self.transaction
+            .as_mut()
+            .ok_or_else(|| error("25P01", format!("{what} can only be used in transaction blocks")))
+    }
+
+    fn forget_statements(&mut self) {
+        (self.statements, self.statement_bytes) = (BTreeMap::new(), 0);
+    }
+
+    /// `most`: the rows that the client takes at once.
+    pub(super) fn command(&mut self, portal: &Portal, most: u64, wire: &mut Wire) -> Result<Ended, Failure> {
+        let command = match &portal.statement.action {
+            Action::Declare(Command::Declare { cursor, is_binary, is_held, .. }, query) => {
+                if !is_held {
+                    self.transaction_for("DECLARE CURSOR")?;
+                }
+                let declared =
+                    Portal::new(query.clone(), portal.parameters.clone(), Formats(vec![(*is_binary).into()]));
+                let rows = Some(self.start(&declared)?);
+                self.bind(cursor.clone(), Portal { rows, is_held: *is_held, ..declared })?;
+                return Ok(Ended::Complete("DECLARE CURSOR".to_owned()));
+            }
+            Action::Command(command) => command,
+            _ => return Ok(Ended::Empty),
+        };
+        let tag = match command {
+            Command::Begin => {
+                let before = self.settings.clone();
+                self.transaction.get_or_insert(Transaction {
+                    before,
+                    local: Vec::new(),
+                    has_failed: false,
+                    has_changed: false,
+                });
+                "BEGIN"
+            }
+            Command::Commit | Command::Rollback => self.end_transaction(*command == Command::Commit, wire)?,
+            Command::Savepoint => self.transaction_for("SAVEPOINT").map(|_| "SAVEPOINT")?,
+            Command::Release => self.transaction_for("RELEASE SAVEPOINT").map(|_| "RELEASE")?,
+            Command::RollbackTo => {
+                self.transaction_for("ROLLBACK TO SAVEPOINT")?.has_failed = false;
+                "ROLLBACK"
+            }
+            Command::Set { name, value, is_local } => {
+                self.set(name, value.as_deref(), *is_local)?;
+                return Ok(Ended::Complete(super::tag(&portal.statement.text)));
+            }
+            Command::ResetAll => self.take_settings(self.first.clone()).map(|()| "RESET")?,
+            Command::Fetch { cursor, rows, is_move } => {
+                let (mut open, wanted) = (self.close(cursor)?, rows.unwrap_or(u64::MAX));
+                if wanted > most {
+                    self.portals.insert(cursor.clone(), open);
+                    return Err(error("0A000", "a FETCH cannot be taken in parts: fetch fewer rows").into());
+                }
+                let mut rows = open.rows.take().map_or_else(|| self.start(&open), Ok)?;
+                let (formats, zone, interrupt) = (&portal.formats, self.zone, &self.interrupt);
+                let sent = rows.send(
+                    wanted,
+                    Sending { wire: Some(wire).filter(|_| !is_move), formats, zone, interrupt },
+                )?;
+                self.portals.insert(cursor.clone(), Portal { rows: Some(rows), ..open });
+                return Ok(Ended::Complete(format!("{} {sent}", if *is_move { "MOVE" } else { "FETCH" })));
+            }
+            Command::Close(Some(cursor)) => self.close(cursor).map(|_| "CLOSE CURSOR")?,
+            Command::Close(None) => {
+                self.portals.clear();
+                "CLOSE CURSOR ALL"
+            }
+            Command::Deallocate(Some(name)) if self.forget_statement(name) => "DEALLOCATE",
+            Command::Deallocate(Some(name)) => {
+                return Err(error("26000", format!("prepared statement \"{name}\" does not exist")).into());
+            }
+            Command::Deallocate(None) => {
+                self.forget_statements();
+                "DEALLOCATE ALL"
+            }
+            Command::Discard => {
+                self.forget_statements();
+                self.portals.clear();
+                self.take_settings(self.first.clone()).map(|()| "DISCARD ALL")?
+            }
+            Command::Nothing(tag) => tag,
+            Command::Show(_) | Command::Declare { .. } => return Ok(Ended::Empty),
+        };
+        Ok(Ended::Complete(tag.to_owned()))
+    }
+}

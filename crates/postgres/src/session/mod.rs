@@ -1,0 +1,411 @@
+//! What a client's statements do, and what is kept between them.
+//!
+//! - `commands`: transactions, settings and cursors; `catalog`: queries of `pg_catalog`
+//!
+//! Invariant: a transaction is bookkeeping that drivers expect. Each statement sees its own moment, and what it changes is changed at once.
+
+mod catalog;
+mod commands;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use streamkeeper_pg_catalog::Type;
+use streamkeeper_sql::zone::Zone;
+
+use crate::command::Command;
+use crate::engine::Engine;
+use crate::error::{Error, Result, error};
+use crate::lexer;
+use crate::places::Places;
+use crate::query::{self, Interrupt};
+use crate::rows::{Column, Failure, Formats, Rows, Sending};
+use crate::settings::Settings;
+use crate::statement::{Action, Preparer, Statement};
+use crate::wire::Wire;
+
+/// What a session keeps of prepared statements, and of portals and cursors: how many, and how many bytes.
+const MOST_STATEMENTS: (usize, usize) = (10_000, 8 << 20);
+const MOST_PORTALS: (usize, usize) = (64, 8 << 20);
+
+/// A statement with its values; a cursor is one, too.
+pub(crate) struct Portal {
+    statement: Arc<Statement>,
+    parameters: Vec<Option<String>>,
+    formats: Formats,
+    /// Once it has begun.
+    rows: Option<Rows>,
+    /// It outlives its transaction.
+    is_held: bool,
+}
+
+impl Portal {
+    pub(crate) fn new(statement: Arc<Statement>, parameters: Vec<Option<String>>, formats: Formats) -> Self {
+        Self { statement, parameters, formats, rows: None, is_held: false }
+    }
+
+    fn bytes(&self) -> usize {
+        self.statement.bytes()
+            + self
+                .parameters
+                .iter()
+                .map(|value| size_of_val(value) + value.as_ref().map_or(0, String::len))
+                .sum::<usize>()
+    }
+}
+
+struct Transaction {
+    /// The settings as they were when it began, and the names of those that are to be so again however it ends.
+    before: Settings,
+    local: Vec<String>,
+    has_failed: bool,
+    /// It has done what a rollback does not undo.
+    has_changed: bool,
+}
+
+/// How an execution has ended.
+pub(crate) enum Ended {
+    Empty,
+    /// With this tag.
+    Complete(String),
+    /// There may be more rows.
+    Suspended,
+}
+
+pub(crate) struct Session {
+    engine: Box<dyn Engine>,
+    user: String,
+    database: String,
+    id: i32,
+    interrupt: Arc<Interrupt>,
+    places: Arc<Places>,
+    settings: Settings,
+    /// Those with which it began.
+    first: Settings,
+    zone: Zone,
+    /// Counts what may change the meaning of names.
+    generation: u64,
+    transaction: Option<Transaction>,
+    /// Flink's BEGIN STATEMENT SET waits for its END.
+    is_in_set: bool,
+    statements: BTreeMap<String, Arc<Statement>>,
+    statement_bytes: usize,
+    portals: BTreeMap<String, Portal>,
+}
+
+fn too_many(what: &str, (count, bytes): (usize, usize)) -> Error {
+    error("54000", format!("a session keeps at most {count} {what} of {bytes} bytes together: close some"))
+}
+
+fn changed() -> Error {
+    error("0A000", "cached plan must not change result type")
+}
+
+fn types(columns: Option<&[Column]>) -> impl Iterator<Item = Type> {
+    columns.into_iter().flatten().map(|column| column.data_type)
+}
+
+impl Session {
+    /// `given`: the parameters of the client's first message.
+    pub(crate) fn new(
+        engine: Box<dyn Engine>,
+        user: &str,
+        id: i32,
+        given: &BTreeMap<String, String>,
+        interrupt: Arc<Interrupt>,
+        places: Arc<Places>,
+    ) -> Result<Self> {
+        let mut session = Self {
+            engine,
+            user: user.to_owned(),
+            database: given
+                .get("database")
+                .filter(|name| !name.is_empty())
+                .map_or(user, String::as_str)
+                .to_owned(),
+            id,
+            interrupt,
+            places,
+            settings: Settings::default(),
+            first: Settings::default(),
+            zone: Zone::UTC,
+            generation: 0,
+            transaction: None,
+            is_in_set: false,
+            statements: BTreeMap::new(),
+            statement_bytes: 0,
+            portals: BTreeMap::new(),
+        };
+        session.begin_with(given)?;
+        Ok(session)
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Whether there is a transaction, and then whether it has failed.
+    pub(crate) fn has_failed(&self) -> Option<bool> {
+        self.transaction.as_ref().map(|transaction| transaction.has_failed)
+    }
+
+    /// A statement has failed.
+    pub(crate) fn fail(&mut self) {
+        self.transaction.iter_mut().for_each(|transaction| transaction.has_failed = true);
+    }
+
+    /// The client has all answers: what was begun outside of a transaction is over.
+    pub(crate) fn sync(&mut self) {
+        if self.transaction.is_none() {
+            self.portals.retain(|_, portal| portal.is_held);
+        }
+    }
+
+    fn check_transaction(&self, statement: Option<&Statement>) -> Result<()> {
+        match self.has_failed() == Some(true) && !statement.is_some_and(Statement::ends_transaction) {
+            true => Err(error(
+                "25P02",
+                "current transaction is aborted, commands ignored until end of transaction block",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Of a text that is one statement.
+    pub(crate) fn prepare(&mut self, text: &str, given: &[Type]) -> Result<Arc<Statement>> {
+        let (tables, generation) = (self.engine.tables()?, self.generation);
+        let prepared = Preparer {
+            engine: &mut *self.engine,
+            tables,
+            generation,
+            database: &self.database,
+            zone: self.zone,
+        }
+        .prepare(text, given);
+        self.check_transaction(prepared.as_ref().ok())?;
+        prepared.map(Arc::new)
+    }
+
+    /// The same for later, under a name.
+    pub(crate) fn parse(&mut self, name: String, text: &str, given: &[Type]) -> Result<()> {
+        if name.is_empty() {
+            self.forget_statement("");
+        } else if self.statements.contains_key(&name) {
+            return Err(error("42P05", format!("prepared statement \"{name}\" already exists")));
+        }
+        let statement = match lexer::statements(text)[..] {
+            [] => self.prepare("", given)?,
+            [text] => self.prepare(text, given)?,
+            _ => return Err(error("42601", "cannot insert multiple commands into a prepared statement")),
+        };
+        self.keep_statement(name, statement)
+    }
+
+    fn keep_statement(&mut self, name: String, statement: Arc<Statement>) -> Result<()> {
+        let bytes = self.statement_bytes + name.len() + statement.bytes();
+        if self.statements.len() >= MOST_STATEMENTS.0 || bytes > MOST_STATEMENTS.1 {
+            return Err(too_many("prepared statements", MOST_STATEMENTS));
+        }
+        self.statement_bytes = bytes;
+        self.statements.insert(name, statement);
+        Ok(())
+    }
+
+    /// Whether there was one.
+    pub(crate) fn forget_statement(&mut self, name: &str) -> bool {
+        self.statements
+            .remove(name)
+            .map(|statement| self.statement_bytes -= name.len() + statement.bytes())
+            .is_some()
+    }
+
+    /// A prepared statement, as it is with the tables of now.
+    pub(crate) fn statement(&mut self, name: &str) -> Result<Arc<Statement>> {
+        let known = self
+            .statements
+            .get(name)
+            .ok_or_else(|| error("26000", format!("prepared statement \"{name}\" does not exist")))?
+            .clone();
+        if std::ptr::eq(known.valid.0.as_ptr(), Arc::as_ptr(&self.engine.tables()?))
+            && known.valid.1 == self.generation
+        {
+            return Ok(known);
+        }
+        let again = self.prepare(&known.text, &known.parameters)?;
+        if !types(again.columns.as_deref()).eq(types(known.columns.as_deref())) {
+            return Err(changed());
+        }
+        self.forget_statement(name);
+        self.keep_statement(name.to_owned(), again.clone()).map(|()| again)
+    }
+
+    pub(crate) fn bind(&mut self, name: String, portal: Portal) -> Result<()> {
+        self.check_transaction(Some(&portal.statement))?;
+        if name.is_empty() {
+            self.portals.remove("");
+        } else if self.portals.contains_key(&name) {
+            return Err(error("42P03", format!("cursor \"{name}\" already exists")));
+        }
+        // The one without a name is how others are closed.
+        let bytes = || {
+            self.portals
+                .iter()
+                .chain([(&name, &portal)])
+                .map(|(name, portal)| name.len() + portal.bytes())
+                .sum::<usize>()
+        };
+        if !name.is_empty() && (self.portals.len() >= MOST_PORTALS.0 || bytes() > MOST_PORTALS.1) {
+            return Err(too_many("cursors and portals", MOST_PORTALS));
+        }
+        self.portals.insert(name, portal);
+        Ok(())
+    }
+
+    pub(crate) fn close(&mut self, name: &str) -> Result<Portal> {
+        self.portals.remove(name).ok_or_else(|| no_portal(name))
+    }
+
+    /// The columns that a statement gives; those of a FETCH are its cursor's.
+    pub(crate) fn columns<'a>(&'a self, statement: &'a Statement) -> Option<&'a [Column]> {
+        match &statement.action {
+            Action::Command(Command::Fetch { cursor, is_move: false, .. }) => {
+                self.portals.get(cursor)?.statement.columns.as_deref()
+            }
+            _ => statement.columns.as_deref(),
+        }
+    }
+
+    /// The same of a portal, with their formats.
+    pub(crate) fn describe(&self, name: &str) -> Result<Option<(&[Column], &Formats)>> {
+        let portal = self.portals.get(name).ok_or_else(|| no_portal(name))?;
+        Ok(self.columns(&portal.statement).map(|columns| (columns, &portal.formats)))
+    }
+
+    /// The formats in which the simple protocol gets the rows of a statement: those that a cursor was declared with.
+    pub(crate) fn formats(&self, statement: &Statement) -> Formats {
+        match &statement.action {
+            Action::Command(Command::Fetch { cursor, .. }) => {
+                self.portals.get(cursor).map(|cursor| cursor.formats.clone()).unwrap_or_default()
+            }
+            _ => Formats::default(),
+        }
+    }
+
+    /// Sends at most so many rows of a portal. One that fails is gone.
+    pub(crate) fn execute(&mut self, name: &str, most: u64, wire: &mut Wire) -> Result<Ended, Failure> {
+        let mut portal = self.close(name)?;
+        self.check_transaction(Some(&portal.statement))?;
+        self.interrupt.begin(self.settings.timeout());
+        let statement = portal.statement.clone();
+        let ended = match &statement.action {
+            Action::Empty => Ended::Empty,
+            Action::Command(Command::Commit) if self.is_in_set => self.change(&statement.text, wire)?,
+            Action::Flink(None) if statement.columns.is_none() => self.change(&statement.text, wire)?,
+            Action::Flink(Some(template)) => {
+                self.change(&template.filled(&portal.parameters, self.zone)?, wire)?
+            }
+            Action::Declare(..) | Action::Command(_) if statement.columns.is_none() => {
+                self.command(&portal, most, wire)?
+            }
+            action => {
+                let mut rows = portal.rows.take().map_or_else(|| self.start(&portal), Ok)?;
+                let sent = rows.send(
+                    most,
+                    Sending {
+                        wire: Some(wire),
+                        formats: &portal.formats,
+                        zone: self.zone,
+                        interrupt: &self.interrupt,
+                    },
+                )?;
+                portal.rows = Some(rows);
+                match action {
+                    _ if sent == most => Ended::Suspended,
+                    Action::Command(_) | Action::Flink(_) => Ended::Complete(tag(&statement.text)),
+                    _ => Ended::Complete(format!("SELECT {sent}")),
+                }
+            }
+        };
+        // What gives no rows is not done a second time.
+        if portal.rows.is_some() {
+            self.portals.insert(name.to_owned(), portal);
+        }
+        Ok(ended)
+    }
+
+    /// Begins a statement that gives rows.
+    fn start(&mut self, Portal { statement, parameters, .. }: &Portal) -> Result<Rows> {
+        match &statement.action {
+            Action::Lookup(lookup) => Ok(Rows::Batches {
+                fields: lookup.columns.clone(),
+                ready: lookup.run(parameters, &self.interrupt)?,
+                job: None,
+            }),
+            Action::Catalog => self.ask_catalog(statement, parameters),
+            Action::Query(template) => {
+                let text = template.as_ref().map_or_else(
+                    || Ok(statement.text.clone()),
+                    |template| template.filled(parameters, self.zone),
+                )?;
+                let (fields, job) = query::start(&mut *self.engine, &text, &self.places, &self.interrupt)?;
+                let is_as_told = fields
+                    .iter()
+                    .map(|field| Column::of(field).data_type)
+                    .eq(types(statement.columns.as_deref()));
+                if is_as_told {
+                    Ok(Rows::Batches { fields, ready: Vec::new(), job: Some(job) })
+                } else {
+                    Err(changed())
+                }
+            }
+            Action::Command(Command::Show(name)) => self.show(name),
+            _ => {
+                let (names, rows) = self
+                    .engine
+                    .execute(&statement.text, &|| self.interrupt.check())?
+                    .table
+                    .unwrap_or_default();
+                if names.len() == types(statement.columns.as_deref()).count() {
+                    Rows::of_texts(&names, &rows)
+                } else {
+                    Err(changed())
+                }
+            }
+        }
+    }
+
+    /// Executes a statement of Flink SQL that shows nothing.
+    fn change(&mut self, text: &str, wire: &mut Wire) -> Result<Ended, Failure> {
+        let (tag, before) = (tag(text), self.engine.session().catalog().current().clone());
+        self.is_in_set &= !matches!(&*tag, "END" | "COMMIT");
+        let done = self.engine.execute(text, &|| self.interrupt.check())?;
+        self.is_in_set |= tag == "BEGIN";
+        self.generation += 1;
+        if let Some(transaction) = &mut self.transaction {
+            transaction.has_changed |= !matches!(&*tag, "SET" | "RESET" | "USE");
+        }
+        self.follow_engine(Some(&before))?;
+        done.notes.iter().try_for_each(|note| wire.put_notice(note))?;
+        Ok(Ended::Complete(tag))
+    }
+}
+
+fn no_portal(name: &str) -> Error {
+    error("34000", format!("cursor \"{name}\" does not exist"))
+}
+
+/// What a client is told has been done: the first words of the statement. How many rows a job will write is not known.
+fn tag(text: &str) -> String {
+    let mut words = lexer::tokens(text).map(|token| token.text.to_uppercase());
+    let first = words.next().unwrap_or_default();
+    match &*first {
+        "INSERT" => "INSERT 0 0".to_owned(),
+        "CREATE" | "ALTER" | "DROP" => {
+            let mut words =
+                words.skip_while(|word| ["OR", "ALTER", "REPLACE", "TEMPORARY", "SYSTEM"].contains(&&**word));
+            let what = words.next().unwrap_or_default();
+            format!("{first} {what}{}", if what == "MATERIALIZED" { " TABLE" } else { "" })
+        }
+        _ => first,
+    }
+}

@@ -1,0 +1,182 @@
+//! A session's settings as PostgreSQL has them. Most change nothing here: clients set and read them. Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use streamkeeper_sql::zone::Zone;
+
+use crate::error::{Result, error};
+
+pub(crate) const TIME_ZONE: &str = "timezone";
+pub(crate) const SEARCH_PATH: &str = "search_path";
+
+/// Of those that a client makes up, with a dot in their names: how many, and the bytes of any name and value.
+const MOST: (usize, usize) = (100, 1024);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Takes {
+    Anything,
+    /// Nothing but what it is.
+    Itself,
+}
+
+use Takes::{Anything, Itself};
+
+/// Name, first value, what it takes, and whether clients are told when it changes.
+const KNOWN: &[(&str, &str, Takes, bool)] = &[
+    ("application_name", "", Anything, true),
+    ("bytea_output", "hex", Itself, false),
+    ("client_encoding", "UTF8", Itself, true),
+    ("client_min_messages", "notice", Anything, false),
+    ("DateStyle", "ISO, MDY", Itself, true),
+    ("default_transaction_isolation", "read committed", Anything, false),
+    ("default_transaction_read_only", "off", Anything, true),
+    ("extra_float_digits", "1", Anything, false),
+    ("idle_in_transaction_session_timeout", "0", Anything, false),
+    ("in_hot_standby", "off", Itself, true),
+    ("integer_datetimes", "on", Itself, true),
+    ("IntervalStyle", "postgres", Itself, true),
+    ("is_superuser", "off", Itself, true),
+    ("jit", "off", Anything, false),
+    ("lc_collate", "C", Itself, false),
+    ("lc_ctype", "C", Itself, false),
+    ("lock_timeout", "0", Anything, false),
+    ("max_identifier_length", "63", Itself, false),
+    ("max_index_keys", "32", Itself, false),
+    ("row_security", "on", Anything, false),
+    (SEARCH_PATH, "\"$user\", public", Anything, false),
+    ("server_encoding", "UTF8", Itself, true),
+    ("server_version", "15.0", Itself, true),
+    ("server_version_num", "150000", Itself, false),
+    ("standard_conforming_strings", "on", Itself, true),
+    ("statement_timeout", "0", Anything, false),
+    ("synchronous_commit", "on", Anything, false),
+    ("TimeZone", "UTC", Anything, true),
+    ("transaction_isolation", "read committed", Anything, false),
+    ("transaction_read_only", "off", Anything, false),
+    ("work_mem", "4MB", Anything, false),
+];
+
+fn known(name: &str) -> Option<&'static (&'static str, &'static str, Takes, bool)> {
+    KNOWN.iter().find(|known| known.0.eq_ignore_ascii_case(name))
+}
+
+/// Those that were set, by their names in lower case.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Settings(BTreeMap<String, String>);
+
+impl Settings {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str).or_else(|| Some(known(name)?.1))
+    }
+
+    /// A name as PostgreSQL writes it.
+    pub(crate) fn title(name: &str) -> &str {
+        known(name).map_or(name, |known| known.0)
+    }
+
+    pub(crate) fn all(&self) -> Vec<(String, String)> {
+        let names = KNOWN
+            .iter()
+            .map(|known| known.0)
+            .chain(self.0.keys().map(String::as_str).filter(|name| name.contains('.')));
+        names.filter_map(|name| Some((name.to_owned(), self.get(&name.to_lowercase())?.to_owned()))).collect()
+    }
+
+    /// Those that a client is told of, unless he knows them from `told`.
+    pub(crate) fn news(&self, told: Option<&Self>) -> Vec<(String, String)> {
+        let is_new =
+            |name: &str, value: &str| told.is_none_or(|told| told.get(&name.to_lowercase()) != Some(value));
+        self.all()
+            .into_iter()
+            .filter(|(name, value)| known(name).is_some_and(|known| known.3) && is_new(name, value))
+            .collect()
+    }
+
+    pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<()> {
+        let invalid = |hint: &str| {
+            Err(error(
+                "22023",
+                format!("invalid value for parameter \"{}\": \"{value}\"{hint}", Self::title(name)),
+            ))
+        };
+        let plain = |text: &str| text.replace(|letter: char| !letter.is_alphanumeric(), "").to_lowercase();
+        let value = match (name, known(name)) {
+            _ if name.len().max(value.len()) > MOST.1
+                || self.0.len() >= MOST.0 && !self.0.contains_key(name) =>
+            {
+                return Err(error(
+                    "54000",
+                    format!("a session has at most {} settings of {} bytes", MOST.0, MOST.1),
+                ));
+            }
+            (_, None) if !name.contains('.') => {
+                return Err(error("42704", format!("unrecognized configuration parameter \"{name}\"")));
+            }
+            ("datestyle", _) if plain(value).contains("iso") => return Ok(()),
+            // Who says so takes the bytes as they come.
+            ("client_encoding", _) if ["unicode", "sqlascii"].contains(&&*plain(value)) => return Ok(()),
+            (_, Some((_, own, Itself, _))) => {
+                return if plain(value) == plain(own) {
+                    Ok(())
+                } else {
+                    invalid(&format!("; only {own} is supported"))
+                };
+            }
+            (TIME_ZONE, _) if zone_name(value).parse::<Zone>().is_err() => return invalid(""),
+            (TIME_ZONE, _) if value.eq_ignore_ascii_case("utc") => "UTC",
+            ("statement_timeout", _) if duration(value).is_none() => return invalid(""),
+            _ => value,
+        };
+        self.0.insert(name.to_owned(), value.to_owned());
+        Ok(())
+    }
+
+    /// Takes over what a setting is in others.
+    pub(crate) fn reset(&mut self, name: &str, to: &Self) {
+        self.0.remove(name);
+        self.0.extend(to.0.get_key_value(name).map(|(name, value)| (name.clone(), value.clone())));
+    }
+
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        self.0.get("statement_timeout").and_then(|value| duration(value)).filter(|timeout| !timeout.is_zero())
+    }
+
+    /// The time zone, as Flink calls it.
+    pub(crate) fn zone(&self) -> String {
+        zone_name(self.get(TIME_ZONE).unwrap_or_default())
+    }
+
+    /// The schemas of the search path.
+    pub(crate) fn schemas(&self) -> impl Iterator<Item = &str> {
+        self.get(SEARCH_PATH).unwrap_or_default().split(',').map(|name| name.trim().trim_matches('"'))
+    }
+}
+
+/// PostgreSQL counts hours to the east, but the offsets of POSIX, as in `GMT-02:00`, to the west.
+fn zone_name(value: &str) -> String {
+    if let Ok(hours) = value.parse::<i8>() {
+        return format!("GMT{hours:+03}:00");
+    }
+    let offset = value.trim_start_matches("GMT").trim_start_matches("UTC");
+    match offset.split_at_checked(1) {
+        Some(("+", rest)) => format!("GMT-{rest}"),
+        Some(("-", rest)) => format!("GMT+{rest}"),
+        _ if value.eq_ignore_ascii_case("utc") => "UTC".to_owned(),
+        _ => value.to_owned(),
+    }
+}
+
+/// A zone of Flink's as a value of the setting.
+pub(crate) fn zone_value(zone: Zone) -> String {
+    // Turning the sign round goes both ways.
+    zone_name(&zone.to_string())
+}
+
+fn duration(value: &str) -> Option<Duration> {
+    let (number, unit) =
+        value.split_at(value.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(value.len()));
+    let units = [("", 1), ("ms", 1), ("s", 1_000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
+    let each = units.iter().find(|(name, _)| *name == unit.trim())?.1;
+    Some(Duration::from_millis(u64::from(number.parse::<u32>().ok()?) * each))
+}

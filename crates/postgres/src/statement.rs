@@ -1,0 +1,331 @@
+//! What a client's text is, and what it will take and give.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use streamkeeper_connectors::schema::Field;
+use streamkeeper_pg_catalog::{self as catalog, Reads, Type};
+use streamkeeper_sql::catalog::{DEFAULT_CATALOG, DatabasePath};
+use streamkeeper_sql::zone::Zone;
+
+use crate::command::{self, Command};
+use crate::engine::Engine;
+use crate::error::{Result, error, of_sql, syntax};
+use crate::lexer::{self, Cursor, Kind, Token};
+use crate::lookup::Lookup;
+use crate::query;
+use crate::rows::Column;
+use crate::settings::Settings;
+use crate::tables::{Table, Tables};
+use crate::translate::{Context, Template, quoted};
+
+/// Of a statement; and of those the words and signs but commas, each of which may make its tree deeper.
+const MAX_TOKENS: (usize, usize) = (200_000, 10_000);
+
+/// As in PostgreSQL.
+const MAX_COLUMNS: usize = 1664;
+
+#[derive(Debug)]
+pub(crate) enum Action {
+    Empty,
+    Command(Command),
+    /// With its query.
+    Declare(Command, Arc<Statement>),
+    Lookup(Lookup),
+    /// A query of `pg_catalog`, or of nothing.
+    Catalog,
+    /// `None`: it is Flink SQL as it stands.
+    Query(Option<Template>),
+    /// Another statement of Flink SQL.
+    Flink(Option<Template>),
+}
+
+#[derive(Debug)]
+pub(crate) struct Statement {
+    pub(crate) text: String,
+    pub(crate) parameters: Vec<Type>,
+    /// `None`: it gives no rows.
+    pub(crate) columns: Option<Vec<Column>>,
+    pub(crate) action: Action,
+    /// What it was prepared for: the cluster's tables, and how often the session had changed.
+    pub(crate) valid: (Weak<Tables>, u64),
+}
+
+/// What statements are prepared with.
+pub(crate) struct Preparer<'a> {
+    pub(crate) engine: &'a mut dyn Engine,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) generation: u64,
+    pub(crate) database: &'a str,
+    pub(crate) zone: Zone,
+}
+
+/// Does something with the tree of a client's text, on a thread whose stack is deep enough for it.
+pub(crate) fn deep<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    streamkeeper_sql::planning::bounded(work).map_err(|refused| of_sql(&refused))?
+}
+
+pub(crate) fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
+    let all: Vec<_> = lexer::tokens(text).take(MAX_TOKENS.0 + 1).collect();
+    let deepening =
+        all.iter().filter(|token| matches!(token.kind, Kind::Word | Kind::Sign) && !token.is(",")).count();
+    if all.len() > MAX_TOKENS.0 || deepening > MAX_TOKENS.1 {
+        return Err(error(
+            "54001",
+            format!(
+                "the statement is too large: it has more than {} words and signs, or {} with values",
+                MAX_TOKENS.1, MAX_TOKENS.0
+            ),
+        ));
+    }
+    Ok(all)
+}
+
+impl Statement {
+    pub(crate) fn bytes(&self) -> usize {
+        let own = match &self.action {
+            Action::Query(Some(template)) | Action::Flink(Some(template)) => template.bytes(),
+            Action::Declare(_, query) => query.bytes(),
+            _ => 0,
+        };
+        size_of::<Self>()
+            + self.text.len()
+            + own
+            + size_of_val(&*self.parameters)
+            + self.columns.as_deref().map_or(0, size_of_val)
+    }
+
+    /// Whether a transaction that has failed takes it.
+    pub(crate) fn ends_transaction(&self) -> bool {
+        matches!(
+            self.action,
+            Action::Empty | Action::Command(Command::Commit | Command::Rollback | Command::RollbackTo)
+        )
+    }
+}
+
+type Found = (Action, Vec<Type>, Option<Vec<Column>>);
+
+impl Preparer<'_> {
+    /// Of one statement. `given` has the types of parameters that the client has named.
+    pub(crate) fn prepare(&mut self, text: &str, given: &[Type]) -> Result<Statement> {
+        let (action, parameters, columns) = self.find(text, given)?;
+        if columns.as_ref().is_some_and(|columns| columns.len() > MAX_COLUMNS) {
+            return Err(error("54011", format!("target lists can have at most {MAX_COLUMNS} entries")));
+        }
+        Ok(Statement {
+            text: text.to_owned(),
+            parameters,
+            columns,
+            action,
+            valid: (Arc::downgrade(&self.tables), self.generation),
+        })
+    }
+
+    fn find(&mut self, text: &str, given: &[Type]) -> Result<Found> {
+        let tokens = tokens(text)?;
+        let mut c = Cursor(&tokens);
+        let without_rows = |action| Ok((action, given.to_vec(), None));
+        match command::parse(text, c.clone())? {
+            Some(Command::Show(name)) => {
+                let names =
+                    if name == "all" { vec!["name", "setting"] } else { vec![Settings::title(&name)] };
+                let columns = names.iter().map(|name| Column::new(name, Type::TEXT)).collect();
+                return Ok((Action::Command(Command::Show(name)), given.to_vec(), Some(columns)));
+            }
+            Some(ref declare @ Command::Declare { ref query, .. }) => {
+                if !is_query(Cursor(&self::tokens(query)?)) {
+                    return Err(syntax(query.split_whitespace().next()));
+                }
+                let query = Arc::new(self.prepare(query, given)?);
+                return Ok((Action::Declare(declare.clone(), query.clone()), query.parameters.clone(), None));
+            }
+            Some(command) => return without_rows(Action::Command(command)),
+            None if tokens.is_empty() => return without_rows(Action::Empty),
+            None => {}
+        }
+        if is_query(c.clone()) {
+            return match (c.take(&["table"]), c.0.first()) {
+                (true, Some(name)) => self.find(&format!("SELECT * FROM {}", &text[name.at..]), given),
+                _ => self.query(text, &tokens, given),
+            };
+        }
+        if c.take(&["insert", "into"]) && !is_flinks(&tokens) && is_postgresqls(&tokens) {
+            return self.insert(text, c, given);
+        }
+        // What only shows something is executed to learn its columns.
+        let shows =
+            c.any(&["show", "describe", "desc", "explain"]).is_some() || c.take(&["set"]) && c.0.is_empty();
+        let shown =
+            shows.then(|| self.engine.execute(text, &|| Ok(()))).transpose()?.and_then(|done| done.table);
+        Ok((
+            Action::Flink(None),
+            given.to_vec(),
+            shown.map(|(names, _)| names.iter().map(|name| Column::new(name, Type::TEXT)).collect()),
+        ))
+    }
+
+    /// The cluster's table that a name means, unless the session has one of its own.
+    fn table<'t>(&mut self, tables: &'t Tables, database: Option<&str>, name: &str) -> Option<&'t Table> {
+        let own = self.engine.session().catalog();
+        let database = database.unwrap_or(&own.current().database);
+        let is_hidden = own.current().catalog != DEFAULT_CATALOG
+            || own.is_temporary(&DatabasePath::of_default(database).object(name));
+        tables
+            .called(name)
+            .iter()
+            .find(|table| table.name.database == database && table.name.name == name)
+            .filter(|_| !is_hidden)
+    }
+
+    fn context<'c>(&'c self, tokens: &[Token<'_>]) -> Context<'c> {
+        let mut names = BTreeMap::new();
+        let words: std::collections::BTreeSet<_> = tokens
+            .iter()
+            .filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted))
+            .map(Token::value)
+            .collect();
+        for table in words.iter().flat_map(|word| self.tables.called(word)) {
+            for name in [&table.name.database, &table.name.name]
+                .into_iter()
+                .chain(table.columns.iter().map(|column| &column.name))
+            {
+                let lower = name.to_lowercase();
+                // One that is in lower case is what PostgreSQL would take.
+                if lower == *name || !names.contains_key(&lower) {
+                    names.insert(lower, name.clone());
+                }
+            }
+        }
+        Context { tables: &self.tables, names, database: self.database, targets: Vec::new() }
+    }
+
+    fn query(&mut self, text: &str, tokens: &[Token<'_>], given: &[Type]) -> Result<Found> {
+        let (tables, columns) =
+            (self.tables.clone(), |fields: &[Field]| Some(fields.iter().map(Column::of).collect::<Vec<_>>()));
+        if let Some(lookup) =
+            Lookup::of(Cursor(tokens), given, &tables, |database, name| self.table(&tables, database, name))
+        {
+            let (parameters, columns) = (lookup.parameters.clone(), columns(&lookup.columns));
+            return Ok((Action::Lookup(lookup), parameters, columns));
+        }
+        let context = self.context(tokens);
+        let read = if is_flinks(tokens) { Ok(Read::Flink) } else { deep(|| read(text, given, &context)) };
+        let mut template = match read {
+            Ok(Read::Catalog(found)) => return Ok(found),
+            Ok(Read::Translated(template)) => template,
+            // It may be Flink's all the same, as a window of a table is.
+            Ok(Read::Flink) | Err(catalog::Error { code: "42601", .. }) => {
+                let described = query::describe(self.engine, text);
+                let (fields, _) = described
+                    .map_err(|refused| read.err().filter(|_| refused.code == "42601").unwrap_or(refused))?;
+                return Ok((Action::Query(None), given.to_vec(), columns(&fields)));
+            }
+            Err(refused) => return Err(refused),
+        };
+        let (mut fields, found) = query::describe(self.engine, &template.to_describe(self.zone)?)?;
+        template.learn(found);
+        fields
+            .iter_mut()
+            .zip(std::mem::take(&mut template.names))
+            .for_each(|(field, name)| field.name = name);
+        let parameters = template.parameters.clone();
+        Ok((Action::Query(Some(template)), parameters, columns(&fields)))
+    }
+
+    /// An INSERT with parameters, casts or quoted names; `c` stands behind `INTO`.
+    fn insert(&mut self, text: &str, mut c: Cursor<'_, '_>, given: &[Type]) -> Result<Found> {
+        let tables = self.tables.clone();
+        let names = self.context(c.0).names;
+        let name = |c: &mut Cursor<'_, '_>| {
+            let token = c.name().ok_or_else(|| syntax(c.0.first().map(|token| token.text)))?;
+            Ok(names
+                .get(&*token.value())
+                .filter(|_| token.kind == Kind::Word)
+                .cloned()
+                .unwrap_or_else(|| token.value().into_owned()))
+        };
+        let mut path = vec![name(&mut c)?];
+        if c.take(&["."]) {
+            path = vec![tables.database(&path[0]).unwrap_or(&path[0]).to_owned(), name(&mut c)?];
+        }
+        let mut columns = Vec::new();
+        while c.take(&[if columns.is_empty() { "(" } else { "," }]) {
+            columns.push(name(&mut c)?);
+        }
+        let Some(query) = c.0.get(usize::from(!columns.is_empty())) else { return Err(syntax(None)) };
+        let known = self.table(
+            &tables,
+            path.first().filter(|_| path.len() > 1).map(String::as_str),
+            &path[path.len() - 1],
+        );
+        let mut targets: Vec<&Field> = known.iter().flat_map(|table| &table.columns).collect();
+        if !columns.is_empty() {
+            targets = columns
+                .iter()
+                .map_while(|name| targets.iter().copied().find(|field| field.name == *name))
+                .collect();
+        }
+        let all = |names: &[String], between| {
+            names.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(between)
+        };
+        let listed = if columns.is_empty() { String::new() } else { format!("({}) ", all(&columns, ", ")) };
+        let prefix = format!("INSERT INTO {} {listed}", all(&path, "."));
+        let context = Context {
+            targets: targets.iter().map(|field| field.data_type.kind.clone()).collect(),
+            ..self.context(c.0)
+        };
+        let mut template =
+            deep(|| Template::of(&prefix, &mut *catalog::parse(&text[query.at..])?, given, &context))?;
+        let described = template.to_describe(self.zone)?;
+        // Its own error comes when it is executed.
+        template.learn(
+            query::describe(self.engine, &described[prefix.len()..])
+                .map(|(_, found)| found)
+                .unwrap_or_default(),
+        );
+        let parameters = template.parameters.clone();
+        Ok((Action::Flink(Some(template)), parameters, None))
+    }
+}
+
+enum Read {
+    Catalog(Found),
+    Translated(Template),
+    Flink,
+}
+
+/// A query in PostgreSQL's words.
+fn read(text: &str, given: &[Type], context: &Context<'_>) -> Result<Read> {
+    let mut query = catalog::parse(text)?;
+    let reads = catalog::reads(&query);
+    if reads != Reads::Users {
+        match catalog::prepare(&query, given) {
+            Ok(prepared) => {
+                let columns =
+                    prepared.columns.iter().map(|(name, data_type)| Column::new(name, *data_type)).collect();
+                return Ok(Read::Catalog((Action::Catalog, prepared.parameters, Some(columns))));
+            }
+            Err(refused) if reads == Reads::Catalog || !["0A000", "42883"].contains(&refused.code) => {
+                return Err(refused);
+            }
+            // The engine has more functions.
+            Err(_) => {}
+        }
+    }
+    Template::of("", &mut query, given, context).map(Read::Translated)
+}
+
+fn is_query(mut c: Cursor<'_, '_>) -> bool {
+    c.any(&["select", "with", "values", "table", "("]).is_some()
+}
+
+fn is_flinks(tokens: &[Token<'_>]) -> bool {
+    tokens.iter().any(|token| token.kind == Kind::Flink)
+}
+
+fn is_postgresqls(tokens: &[Token<'_>]) -> bool {
+    tokens
+        .iter()
+        .any(|token| matches!(token.kind, Kind::Parameter | Kind::Quoted | Kind::Other) || token.is(":"))
+}

@@ -1,0 +1,126 @@
+//! The cluster's tables as PostgreSQL's clients see them: a database is a schema, and `default_database` is `public`.
+
+use std::collections::BTreeMap;
+
+use streamkeeper_connectors::schema::Field;
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_pg_catalog::{Catalog, Column, Relation};
+use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_DATABASE, DatabasePath};
+use streamkeeper_sql::operators::materialized_table::Shape;
+use streamkeeper_sql::session::Session;
+
+use crate::values::{modifier, type_of};
+
+pub(crate) const PUBLIC: &str = "public";
+
+/// A table or a view.
+#[derive(Debug)]
+pub(crate) struct Table {
+    pub(crate) name: TableName,
+    pub(crate) columns: Vec<Field>,
+    /// Of a materialized table.
+    pub(crate) shape: Option<Shape>,
+}
+
+/// All tables and views at a moment. Connections share it.
+#[derive(Debug)]
+pub struct Tables {
+    pub(crate) catalog: Catalog,
+    /// The databases by their schemas.
+    databases: BTreeMap<String, String>,
+    /// By their names in lower case.
+    tables: BTreeMap<String, Vec<Table>>,
+}
+
+impl Tables {
+    /// Those that a session has. What it cannot read is left out.
+    pub fn of(session: &Session) -> Self {
+        let all = session.databases();
+        // A database that is called so keeps its name.
+        let schema = |database: &str| {
+            if database == DEFAULT_DATABASE && !all.contains_key(PUBLIC) { PUBLIC } else { database }
+                .to_owned()
+        };
+        let databases: BTreeMap<String, String> = all
+            .keys()
+            .map(String::as_str)
+            .chain([DEFAULT_DATABASE])
+            .map(|name| (schema(name), name.to_owned()))
+            .collect();
+        let (mut relations, mut tables) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        for (database, name) in session.definitions().into_keys() {
+            let path = DatabasePath::of_default(&database).object(name.clone());
+            let Some(object) = session.catalog().object(&path) else { continue };
+            let (relation, columns, shape) = shown(schema(&database), name.clone(), object);
+            relations.push(relation);
+            tables.entry(name.to_lowercase()).or_default().push(Table {
+                name: TableName { database, name },
+                columns,
+                shape,
+            });
+        }
+        Self { catalog: Catalog::new(databases.keys().cloned().collect(), relations), databases, tables }
+    }
+
+    /// The database that a schema is.
+    pub(crate) fn database(&self, schema: &str) -> Option<&str> {
+        self.databases.get(schema).map(String::as_str)
+    }
+
+    /// The schema that a database is.
+    pub(crate) fn schema<'a>(&self, database: &'a str) -> &'a str {
+        if self.database(PUBLIC) == Some(database) { PUBLIC } else { database }
+    }
+
+    /// Those that have a name in any case and any database.
+    pub(crate) fn called(&self, name: &str) -> &[Table] {
+        self.tables.get(&name.to_lowercase()).map_or(&[], Vec::as_slice)
+    }
+}
+
+fn shown(schema: String, name: String, object: &CatalogObject) -> (Relation, Vec<Field>, Option<Shape>) {
+    let column = |field: &Field, comment| Column {
+        name: field.name.clone(),
+        data_type: type_of(&field.data_type.kind),
+        modifier: modifier(&field.data_type.kind),
+        not_null: !field.data_type.nullable,
+        comment,
+    };
+    match object {
+        CatalogObject::Table(table) => {
+            let typed = table
+                .columns
+                .iter()
+                .filter_map(|of| Some((Field::new(&of.name, of.data_type.clone()?), of.comment.clone())));
+            let (fields, columns): (Vec<_>, Vec<_>) =
+                typed.map(|(field, comment)| (field.clone(), column(&field, comment))).unzip();
+            let declared = table.primary_key.iter().flat_map(|key| &key.columns);
+            let primary_key =
+                declared.filter_map(|name| fields.iter().position(|field| field.name == *name)).collect();
+            // Columns that are computed when they are read are the engine's business.
+            let shape = table.shape().filter(|shape| shape.columns.len() == table.columns.len());
+            (
+                Relation { schema, name, columns, primary_key, comment: table.comment.clone(), view: None },
+                fields,
+                shape,
+            )
+        }
+        CatalogObject::View(view) => {
+            let fields = view.schema.clone().unwrap_or_default();
+            let columns =
+                fields.iter().map(|field| Column { not_null: false, ..column(field, None) }).collect();
+            (
+                Relation {
+                    schema,
+                    name,
+                    columns,
+                    primary_key: Vec::new(),
+                    comment: view.comment.clone(),
+                    view: Some(view.text.clone()),
+                },
+                fields,
+                None,
+            )
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! PostgreSQL's SELECT as Flink SQL. Pure.
+//!
+//! A query becomes a [`Template`]: text with slots for its strings and parameters. In PostgreSQL these have the type of what stands beside them, so the
+//! engine is asked for that once; then literals fill the slots for each execution.
+//!
+//! - `clauses`: names, GROUP BY, ORDER BY, LIMIT; `expressions`: operators, casts and functions
+//!
+//! Invariant: no value of a client is written into the text but as a [literal](crate::values::literal).
+
+mod clauses;
+mod expressions;
+
+use std::collections::BTreeMap;
+
+use sqlparser::ast::{Expr, Query, Value};
+use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_pg_catalog::{Type, parse_array};
+use streamkeeper_sql::expr::parameter;
+use streamkeeper_sql::zone::Zone;
+
+use crate::error::{Result, error, unsupported};
+use crate::tables::Tables;
+use crate::values::{integer, kind_of, literal, type_of};
+
+/// Stands around the number of a slot: no query has it.
+const MARK: char = '\0';
+
+#[derive(Debug, Clone)]
+enum Source {
+    /// From 0.
+    Parameter(usize),
+    Literal(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// A string, whatever stands beside it.
+    Text,
+    Value,
+    /// Of LIMIT, and of OFFSET.
+    Limit,
+    Offset,
+    /// The elements of an array, and whether there are any.
+    Elements,
+    HasElements,
+}
+
+#[derive(Debug, Clone)]
+struct Slot {
+    source: Source,
+    role: Role,
+    /// `None`: the engine has not said yet.
+    kind: Option<TypeKind>,
+}
+
+/// What a query is translated by.
+pub(crate) struct Context<'a> {
+    pub(crate) tables: &'a Tables,
+    /// The names of the tables that it mentions and of their columns, by the same in lower case.
+    pub(crate) names: BTreeMap<String, String>,
+    /// The database that the client has named.
+    pub(crate) database: &'a str,
+    /// Of the columns that its rows are written to.
+    pub(crate) targets: Vec<TypeKind>,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Template {
+    text: String,
+    slots: Vec<Slot>,
+    /// As the client has named them, or as they were found.
+    pub(crate) parameters: Vec<Type>,
+    /// Of the result's columns, where PostgreSQL would call them otherwise than the engine.
+    pub(crate) names: Vec<String>,
+}
+
+struct Rewriter<'a> {
+    context: &'a Context<'a>,
+    slots: Vec<Slot>,
+    parameters: Vec<Type>,
+}
+
+/// An expression that is written as it is.
+fn raw(text: String) -> Expr {
+    Expr::value(Value::Placeholder(text))
+}
+
+impl Rewriter<'_> {
+    fn add(&mut self, slot: Slot) -> Expr {
+        self.slots.push(slot);
+        raw(format!("{MARK}{}{MARK}", self.slots.len() - 1))
+    }
+
+    /// The slot that an expression is.
+    fn slot(&mut self, expr: &Expr) -> Option<&mut Slot> {
+        match expr {
+            Expr::Nested(inner) => self.slot(inner),
+            Expr::Value(value) => match &value.value {
+                Value::Placeholder(text) => {
+                    self.slots.get_mut(text.strip_prefix(MARK)?.strip_suffix(MARK)?.parse::<usize>().ok()?)
+                }
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}
+
+impl Template {
+    /// `prefix` stands before the query, as it is.
+    pub(crate) fn of(prefix: &str, query: &mut Query, given: &[Type], context: &Context<'_>) -> Result<Self> {
+        let names = clauses::column_names(query);
+        let mut rewriter = Rewriter { context, slots: Vec::new(), parameters: given.to_vec() };
+        rewriter.rewrite(query)?;
+        Ok(Self {
+            text: format!("{prefix}{query}"),
+            slots: rewriter.slots,
+            parameters: rewriter.parameters,
+            names,
+        })
+    }
+
+    /// What it takes of memory, roughly.
+    pub(crate) fn bytes(&self) -> usize {
+        self.text.len() + size_of_val(&*self.slots)
+    }
+
+    fn render(&self, mut fill: impl FnMut(usize, &Slot) -> Result<String>) -> Result<String> {
+        let mut text = String::with_capacity(self.text.len());
+        for (at, part) in self.text.split(MARK).enumerate() {
+            match part.parse().ok().and_then(|number| Some((number, self.slots.get(number)?))) {
+                _ if at % 2 == 0 => text += part,
+                Some((number, slot)) => text += &fill(number, slot)?,
+                None => return Err(crate::values::not_utf8()),
+            }
+        }
+        Ok(text)
+    }
+
+    /// The query as the engine describes it.
+    pub(crate) fn to_describe(&self, zone: Zone) -> Result<String> {
+        self.render(|number, slot| match (slot.role, &slot.kind, &slot.source) {
+            (Role::Limit | Role::Offset, ..) => Ok("1".to_owned()),
+            (Role::HasElements, ..) => Ok("TRUE".to_owned()),
+            (Role::Value | Role::Elements, None, _) => Ok(parameter::text(number)),
+            (Role::Text | Role::Value, _, Source::Literal(text)) => slot.filled(Some(text), zone),
+            _ => literal(None, &slot.kind(), zone),
+        })
+    }
+
+    /// Takes the types that the engine has found for slots.
+    pub(crate) fn learn(&mut self, mut found: BTreeMap<usize, DataType>) {
+        for (number, slot) in self.slots.iter_mut().enumerate() {
+            slot.kind = slot.kind.take().or(found.remove(&number).map(|found| found.kind));
+            if let Source::Parameter(at) = slot.source
+                && self.parameters[at] == Type::UNKNOWN
+            {
+                let data_type = type_of(&slot.kind());
+                self.parameters[at] = match slot.role {
+                    Role::Limit | Role::Offset => Type::INT8,
+                    Role::Elements | Role::HasElements => data_type.array().unwrap_or(Type::TEXT),
+                    Role::Text | Role::Value => data_type,
+                };
+            }
+        }
+        self.parameters
+            .iter_mut()
+            .filter(|unused| **unused == Type::UNKNOWN)
+            .for_each(|unused| *unused = Type::TEXT);
+    }
+
+    /// The statement with these values.
+    pub(crate) fn filled(&self, parameters: &[Option<String>], zone: Zone) -> Result<String> {
+        let mut bytes = 0;
+        self.render(|_, slot| {
+            let filled = match &slot.source {
+                Source::Literal(text) => slot.filled(Some(text), zone)?,
+                Source::Parameter(at) => slot.filled(parameters[*at].as_deref(), zone)?,
+            };
+            bytes += filled.len();
+            if bytes > MAX_FILLED_BYTES {
+                Err(error(
+                    "54000",
+                    format!("the values of a statement have more than {MAX_FILLED_BYTES} bytes"),
+                ))
+            } else {
+                Ok(filled)
+            }
+        })
+    }
+}
+
+/// A parameter counts wherever it stands.
+const MAX_FILLED_BYTES: usize = 8 << 20;
+
+impl Slot {
+    fn kind(&self) -> TypeKind {
+        self.kind.clone().unwrap_or(DataType::string().kind)
+    }
+
+    fn filled(&self, value: Option<&str>, zone: Zone) -> Result<String> {
+        let elements = || value.map_or(Ok(vec![None]), parse_array);
+        match self.role {
+            Role::Text | Role::Value => literal(value, &self.kind(), zone),
+            Role::Limit | Role::Offset => match value.map(|count| integer(count, Type::INT8)).transpose()? {
+                Some(..0) => Err(error("2201W", "LIMIT and OFFSET must not be negative")),
+                None if self.role == Role::Offset => Ok("0".to_owned()),
+                count => Ok(count.unwrap_or(i32::MAX.into()).to_string()),
+            },
+            Role::HasElements => Ok(if elements()?.is_empty() { "FALSE" } else { "TRUE" }.to_owned()),
+            Role::Elements => {
+                let mut all = elements()?;
+                all.resize(all.len().max(1), None);
+                Ok(all
+                    .iter()
+                    .map(|element| literal(element.as_deref(), &self.kind(), zone))
+                    .collect::<Result<Vec<_>>>()?
+                    .join(", "))
+            }
+        }
+    }
+}
+
+/// What a parameter is whose type the client has named.
+fn given_kind(data_type: Type) -> Result<Option<TypeKind>> {
+    match data_type {
+        Type::UNKNOWN => Ok(None),
+        _ => kind_of(data_type)
+            .map(Some)
+            .ok_or_else(|| unsupported(format_args!("a parameter of the type with OID {}", data_type.0))),
+    }
+}
+
+/// A name as Flink SQL quotes it.
+pub(crate) fn quoted(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}

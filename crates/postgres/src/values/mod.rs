@@ -1,0 +1,146 @@
+//! Values between PostgreSQL's types and Flink's. Pure.
+//!
+//! - `write`: a column for a client, as text or binary
+//! - `binary`: a parameter in binary form as text; `literal`: text as a literal of Flink SQL; `time`: the texts of times
+
+mod binary;
+mod literal;
+mod time;
+mod write;
+
+use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_pg_catalog::Type;
+
+pub(crate) use self::binary::text_of;
+pub(crate) use self::literal::{integer, literal};
+pub(crate) use self::write::Writer;
+use crate::error::{Error, error};
+
+/// PostgreSQL counts from the year 2000.
+const EPOCH_DAYS: i64 = 10_957;
+const DAY_MICROS: i64 = 86_400_000_000;
+
+/// What a client is told that a column is. What PostgreSQL has no type for is JSON.
+pub(crate) fn type_of(kind: &TypeKind) -> Type {
+    use TypeKind as T;
+    match kind {
+        T::Char(_) | T::Varchar(_) | T::Null => Type::TEXT,
+        T::Boolean => Type::BOOL,
+        T::TinyInt | T::SmallInt => Type::INT2,
+        T::Int => Type::INT4,
+        T::BigInt => Type::INT8,
+        T::Float => Type::FLOAT4,
+        T::Double => Type::FLOAT8,
+        T::Decimal { .. } => Type::NUMERIC,
+        T::Binary(_) | T::Varbinary(_) | T::Bitmap => Type::BYTEA,
+        T::Date => Type::DATE,
+        T::Time(_) => Type::TIME,
+        T::Timestamp(_) => Type::TIMESTAMP,
+        T::TimestampLtz(_) => Type::TIMESTAMPTZ,
+        T::IntervalYearMonth | T::IntervalDayTime => Type::INTERVAL,
+        T::Array(item) => Some(type_of(&item.kind))
+            .filter(|item| *item != Type::JSON && item.element().is_none())
+            .and_then(Type::array)
+            .unwrap_or(Type::JSON),
+        T::Map(..) | T::Multiset(_) | T::Row(_) | T::Variant => Type::JSON,
+    }
+}
+
+/// `atttypmod`.
+pub(crate) fn modifier(kind: &TypeKind) -> i32 {
+    match kind {
+        TypeKind::Decimal { precision, scale } => (i32::from(*precision) << 16 | i32::from(*scale)) + 4,
+        TypeKind::Time(digits) | TypeKind::Timestamp(digits) | TypeKind::TimestampLtz(digits) => {
+            i32::from(*digits).min(6)
+        }
+        _ => -1,
+    }
+}
+
+/// What a value of a client's type is here.
+pub(crate) fn kind_of(data_type: Type) -> Option<TypeKind> {
+    use TypeKind as T;
+    Some(match data_type {
+        Type::TEXT
+        | Type::VARCHAR
+        | Type::BPCHAR
+        | Type::NAME
+        | Type::CHAR
+        | Type::JSON
+        | Type::JSONB
+        | Type::UUID => DataType::string().kind,
+        Type::BOOL => T::Boolean,
+        Type::INT2 => T::SmallInt,
+        Type::INT4 => T::Int,
+        Type::INT8 | Type::OID => T::BigInt,
+        Type::FLOAT4 => T::Float,
+        Type::FLOAT8 => T::Double,
+        Type::NUMERIC => T::Decimal { precision: 38, scale: 9 },
+        Type::BYTEA => T::Varbinary(i32::MAX as u32),
+        Type::DATE => T::Date,
+        Type::TIME => T::Time(3),
+        Type::TIMESTAMP => T::Timestamp(6),
+        Type::TIMESTAMPTZ => T::TimestampLtz(6),
+        Type::INTERVAL => T::IntervalDayTime,
+        other => T::Array(Box::new(kind_of(other.element()?)?.into())),
+    })
+}
+
+/// The type that a cast names; and what it is here, if the name says more than the type does.
+pub(crate) fn type_named(name: &str) -> Option<(Type, Option<TypeKind>)> {
+    let name = name.replace('`', "").to_lowercase();
+    if let Some(element) = name.strip_suffix("[]") {
+        return Some((type_named(element)?.0.array()?, None));
+    }
+    let parts: Vec<&str> = name.trim_start_matches("pg_catalog.").split(['(', ')']).collect();
+    let numbers = parts
+        .get(1)
+        .into_iter()
+        .flat_map(|numbers| numbers.split(','))
+        .map(|number| number.trim().parse().ok());
+    let numbers: Vec<u32> = numbers.collect::<Option<_>>()?;
+    let data_type = match &*[parts[0], parts.get(2).unwrap_or(&"")].concat() {
+        "text" | "string" | "name" | "uuid" | "json" | "jsonb" => Type::TEXT,
+        "varchar" | "character varying" | "bpchar" => Type::VARCHAR,
+        "bool" | "boolean" => Type::BOOL,
+        "int2" | "smallint" => Type::INT2,
+        "int4" | "int" | "integer" => Type::INT4,
+        "int8" | "bigint" => Type::INT8,
+        "float4" | "real" => Type::FLOAT4,
+        "float8" | "float" | "double" | "double precision" => Type::FLOAT8,
+        "numeric" | "decimal" => Type::NUMERIC,
+        "bytea" => Type::BYTEA,
+        "date" => Type::DATE,
+        "time" | "time without time zone" => Type::TIME,
+        "timestamp" | "timestamp without time zone" => Type::TIMESTAMP,
+        "timestamptz" | "timestamp with time zone" => Type::TIMESTAMPTZ,
+        "interval" => Type::INTERVAL,
+        _ => return None,
+    };
+    let small = |at: usize| u8::try_from(numbers.get(at).copied().unwrap_or(0)).ok();
+    let exactly = match data_type {
+        _ if numbers.is_empty() => None,
+        Type::VARCHAR => Some(TypeKind::Varchar(numbers[0])),
+        Type::NUMERIC => Some(TypeKind::Decimal { precision: small(0)?, scale: small(1)? }),
+        Type::TIMESTAMP => Some(TypeKind::Timestamp(small(0)?)),
+        Type::TIMESTAMPTZ => Some(TypeKind::TimestampLtz(small(0)?)),
+        _ => None,
+    };
+    Some((data_type, exactly))
+}
+
+/// Appends what `write` does behind its length, which is so much `more`.
+pub(crate) fn with_length(out: &mut Vec<u8>, more: usize, write: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend([0; 4]);
+    write(out);
+    let length = (out.len() - start - 4 + more) as u32;
+    out[start..start + 4].copy_from_slice(&length.to_be_bytes());
+}
+
+pub(crate) fn not_utf8() -> Error {
+    error("22021", "invalid byte sequence for encoding \"UTF8\"")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,261 @@
+//! A column of Arrow as PostgreSQL sends values, in text or binary form.
+
+use std::io::Write;
+
+use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, BooleanArray, ListArray, StringArray};
+use arrow::buffer::NullBuffer;
+use arrow::compute::cast;
+use arrow::datatypes::{
+    DataType as ArrowType, Date32Type, Decimal128Type, Float32Type, Float64Type, Int32Type, Int64Type,
+    Time32MillisecondType,
+};
+use streamkeeper_connectors::encode::JsonValues;
+use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_pg_catalog::Type;
+use streamkeeper_sql::zone::Zone;
+
+use super::time::{put, write_date, write_interval, write_time, write_timestamp};
+use super::{DAY_MICROS, EPOCH_DAYS, type_of, with_length};
+use crate::error::{Result, error};
+
+enum Values<'a> {
+    Nulls,
+    Booleans(&'a BooleanArray),
+    /// Of so many bytes.
+    Integers(Vec<i64>, usize),
+    Floats(&'a [f32]),
+    Doubles(&'a [f64]),
+    /// With their scale.
+    Decimals(&'a [i128], u32),
+    Texts(&'a StringArray),
+    Bytes(&'a BinaryArray),
+    Dates(&'a [i32]),
+    Times(&'a [i32]),
+    /// Microseconds; with a zone they are instants.
+    Timestamps(Vec<i64>, Option<Zone>),
+    Months(&'a [i32]),
+    Milliseconds(&'a [i64]),
+    Arrays(&'a ListArray, Box<Writer<'a>>, Type),
+    /// Arrays of one value each, and where each begins.
+    Json(Vec<u8>, Vec<usize>),
+}
+
+pub(crate) struct Writer<'a> {
+    values: Values<'a>,
+    nulls: Option<NullBuffer>,
+    is_binary: bool,
+}
+
+impl<'a> Writer<'a> {
+    pub(crate) fn new(kind: &TypeKind, array: &'a ArrayRef, is_binary: bool, zone: Zone) -> Result<Self> {
+        use TypeKind as T;
+        let failed = |reason: &dyn ToString| {
+            error("0A000", format!("a value of type {kind} cannot be sent: {}", reason.to_string()))
+        };
+        let numbers = |each: fn(i64) -> i64| -> Result<Vec<i64>> {
+            let numbers = cast(array, &ArrowType::Int64).map_err(|reason| failed(&reason))?;
+            Ok(numbers.as_primitive::<Int64Type>().values().iter().copied().map(each).collect())
+        };
+        let micros = |digits: u8| match digits {
+            0..=3 => numbers(|ms| ms.saturating_mul(1000)),
+            4..=6 => numbers(|micros| micros),
+            _ => numbers(|nanos| nanos.div_euclid(1000)),
+        };
+        let values = match kind {
+            T::Null => Values::Nulls,
+            T::Boolean => Values::Booleans(array.as_boolean()),
+            T::TinyInt | T::SmallInt | T::Int | T::BigInt => {
+                Values::Integers(numbers(|number| number)?, type_of(kind).size() as usize)
+            }
+            T::Float => Values::Floats(array.as_primitive::<Float32Type>().values()),
+            T::Double => Values::Doubles(array.as_primitive::<Float64Type>().values()),
+            T::Decimal { scale, .. } => {
+                Values::Decimals(array.as_primitive::<Decimal128Type>().values(), u32::from(*scale))
+            }
+            T::Char(_) | T::Varchar(_) | T::Variant => Values::Texts(array.as_string()),
+            T::Binary(_) | T::Varbinary(_) | T::Bitmap => Values::Bytes(array.as_binary()),
+            T::Date => Values::Dates(array.as_primitive::<Date32Type>().values()),
+            T::Time(_) => Values::Times(array.as_primitive::<Time32MillisecondType>().values()),
+            T::Timestamp(digits) => Values::Timestamps(micros(*digits)?, None),
+            T::TimestampLtz(digits) => Values::Timestamps(micros(*digits)?, Some(zone)),
+            T::IntervalYearMonth => Values::Months(array.as_primitive::<Int32Type>().values()),
+            T::IntervalDayTime => Values::Milliseconds(array.as_primitive::<Int64Type>().values()),
+            T::Array(item) if type_of(kind) != Type::JSON => {
+                let lists = array.as_list();
+                Values::Arrays(
+                    lists,
+                    Box::new(Self::new(&item.kind, lists.values(), is_binary, zone)?),
+                    type_of(&item.kind),
+                )
+            }
+            T::Array(_) | T::Map(..) | T::Multiset(_) | T::Row(_) => {
+                let (json, mut text, mut starts) = (
+                    JsonValues::new(std::slice::from_ref(array)).map_err(|reason| failed(&reason))?,
+                    Vec::new(),
+                    vec![0],
+                );
+                for row in 0..array.len() {
+                    json.write(row, &mut text).map_err(|reason| failed(&reason))?;
+                    starts.push(text.len());
+                }
+                Values::Json(text, starts)
+            }
+        };
+        Ok(Self { values, nulls: array.logical_nulls(), is_binary })
+    }
+
+    fn is_null(&self, row: usize) -> bool {
+        self.nulls.as_ref().is_some_and(|nulls| nulls.is_null(row))
+    }
+
+    /// Appends a value behind its length.
+    pub(crate) fn field(&self, row: usize, out: &mut Vec<u8>) {
+        match self.is_null(row) {
+            true => out.extend((-1i32).to_be_bytes()),
+            false => {
+                with_length(
+                    out,
+                    0,
+                    |out| if self.is_binary { self.binary(row, out) } else { self.text(row, out) },
+                )
+            }
+        }
+    }
+
+    fn text(&self, row: usize, out: &mut Vec<u8>) {
+        match &self.values {
+            Values::Nulls => {}
+            Values::Booleans(values) => out.push(if values.value(row) { b't' } else { b'f' }),
+            Values::Integers(values, _) => put!(out, "{}", values[row]),
+            Values::Floats(values) => float(values[row], 1e6, out),
+            Values::Doubles(values) => float(values[row], 1e15, out),
+            Values::Decimals(values, scale) => {
+                let (number, one) = (values[row].unsigned_abs(), 10u128.pow(*scale));
+                put!(out, "{}{}", if values[row] < 0 { "-" } else { "" }, number / one);
+                if *scale > 0 {
+                    put!(out, ".{:0width$}", number % one, width = *scale as usize);
+                }
+            }
+            Values::Texts(values) => out.extend(values.value(row).as_bytes()),
+            Values::Bytes(values) => {
+                out.extend(b"\\x");
+                values.value(row).iter().for_each(|byte| put!(out, "{byte:02x}"));
+            }
+            Values::Dates(values) => write_date(values[row].into(), out, |_| {}),
+            Values::Times(values) => write_time(u64::from(values[row].unsigned_abs()) * 1000, out),
+            Values::Timestamps(values, zone) => write_timestamp(
+                values[row],
+                zone.map(|zone| zone.offset_ms(values[row].div_euclid(1000)) / 1000),
+                out,
+            ),
+            Values::Months(values) => write_interval(values[row].into(), 0, out),
+            Values::Milliseconds(values) => write_interval(0, values[row].saturating_mul(1000), out),
+            Values::Arrays(lists, items, _) => {
+                out.push(b'{');
+                for (at, item) in items_of(lists, row).enumerate() {
+                    out.extend((at > 0).then_some(b','));
+                    let start = out.len();
+                    if items.is_null(item) {
+                        out.extend(b"NULL");
+                    } else {
+                        items.text(item, out);
+                        quote_element(start, out);
+                    }
+                }
+                out.push(b'}');
+            }
+            Values::Json(text, starts) => out.extend(&text[starts[row] + 1..starts[row + 1] - 1]),
+        }
+    }
+
+    fn binary(&self, row: usize, out: &mut Vec<u8>) {
+        match &self.values {
+            Values::Nulls | Values::Texts(_) | Values::Json(..) => self.text(row, out),
+            Values::Booleans(values) => out.push(values.value(row).into()),
+            Values::Integers(values, bytes) => out.extend(&values[row].to_be_bytes()[8 - bytes..]),
+            Values::Floats(values) => out.extend(values[row].to_be_bytes()),
+            Values::Doubles(values) => out.extend(values[row].to_be_bytes()),
+            Values::Decimals(values, scale) => numeric(values[row], *scale, out),
+            Values::Bytes(values) => out.extend(values.value(row)),
+            Values::Dates(values) => out.extend(values[row].saturating_sub(EPOCH_DAYS as i32).to_be_bytes()),
+            Values::Times(values) => out.extend((i64::from(values[row]) * 1000).to_be_bytes()),
+            Values::Timestamps(values, _) => {
+                out.extend(values[row].saturating_sub(EPOCH_DAYS * DAY_MICROS).to_be_bytes())
+            }
+            Values::Months(values) => out.extend([0; 12].into_iter().chain(values[row].to_be_bytes())),
+            Values::Milliseconds(values) => {
+                let (micros, days) = (values[row] % 86_400_000 * 1000, (values[row] / 86_400_000) as i32);
+                out.extend(micros.to_be_bytes().into_iter().chain(days.to_be_bytes()).chain([0; 4]));
+            }
+            Values::Arrays(lists, items, element) => {
+                let rows = items_of(lists, row);
+                let head = [
+                    u32::from(!rows.is_empty()),
+                    u32::from(rows.clone().any(|item| items.is_null(item))),
+                    element.0,
+                    rows.len() as u32,
+                    1,
+                ];
+                out.extend(
+                    head[..if rows.is_empty() { 3 } else { 5 }]
+                        .iter()
+                        .flat_map(|number| number.to_be_bytes()),
+                );
+                rows.for_each(|item| items.field(item, out));
+            }
+        }
+    }
+}
+
+fn items_of(lists: &ListArray, row: usize) -> std::ops::Range<usize> {
+    lists.value_offsets()[row] as usize..lists.value_offsets()[row + 1] as usize
+}
+
+/// Quotes what was appended from `start` on, if an array's text needs that.
+pub(super) fn quote_element(start: usize, out: &mut Vec<u8>) {
+    let is_special = |byte: &u8| b"{},\"\\ \t\n\r\x0b\x0c".contains(byte);
+    let (text, end) = (&out[start..], out.len());
+    if text.is_empty() || text.eq_ignore_ascii_case(b"null") || text.iter().any(is_special) {
+        out.push(b'"');
+        for at in start..end {
+            let byte = out[at];
+            out.extend(matches!(byte, b'"' | b'\\').then_some(b'\\').into_iter().chain([byte]));
+        }
+        out.push(b'"');
+        out.drain(start..end);
+    }
+}
+
+/// The fewest digits that give the number again; with an exponent from `large` on, and for small ones.
+fn float<F: Into<f64> + Copy + std::fmt::Display + std::fmt::LowerExp>(
+    number: F,
+    large: f64,
+    out: &mut Vec<u8>,
+) {
+    let wide: f64 = number.into();
+    if wide.is_infinite() {
+        out.extend(if wide < 0.0 { "-Infinity" } else { "Infinity" }.as_bytes());
+    } else if wide.is_nan() || wide == 0.0 || (f64::from(1e-4f32)..large).contains(&wide.abs()) {
+        put!(out, "{number}");
+    } else {
+        put!(out, "{number:e}");
+        let digits = out.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+        let at = out.len() - digits;
+        let missing = (out[at - 1] == b'e').then_some(b'+').into_iter().chain((digits == 1).then_some(b'0'));
+        out.splice(at..at, missing);
+    }
+}
+
+/// Digits to the base of 10,000, counted from the point.
+fn numeric(number: i128, scale: u32, out: &mut Vec<u8>) {
+    let (mut rest, mut digits, mut count) = (number.unsigned_abs(), [0u16; 12], 0);
+    let mut base = 10u128.pow((scale + 3) % 4 + 1);
+    while rest > 0 {
+        digits[count] = (rest % base * (10_000 / base)) as u16;
+        (rest, base, count) = (rest / base, 10_000, count + 1);
+    }
+    let weight = if count == 0 { 0 } else { count as i16 - 1 - scale.div_ceil(4) as i16 };
+    let digits = &digits[digits[..count].iter().take_while(|digit| **digit == 0).count()..count];
+    let head = [digits.len() as u16, weight as u16, if number < 0 { 0x4000 } else { 0 }, scale as u16];
+    out.extend(head.iter().chain(digits.iter().rev()).flat_map(|word| word.to_be_bytes()));
+}

@@ -1,0 +1,173 @@
+//! A client's connection as messages, which the crate `pgwire` reads and writes.
+//!
+//! Invariant: nothing is kept of a frame that is larger than its limit.
+
+use std::io::{self, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::BytesMut;
+use pgwire::messages::response::{ErrorResponse, NoticeResponse};
+use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage, ProtocolVersion};
+use rustls::{ServerConnection, StreamOwned};
+
+use crate::error::Error;
+
+/// What waits is sent when there is so much.
+const SEND_BYTES: usize = 32 << 10;
+
+/// A socket that may have to be done with by some time, however slowly the client sends.
+pub(crate) struct Socket {
+    pub(crate) stream: Arc<TcpStream>,
+    pub(crate) deadline: Option<Instant>,
+}
+
+impl Read for Socket {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if let Some(deadline) = self.deadline {
+            let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+            self.stream.set_read_timeout(Some(left))?;
+        }
+        (&*self.stream).read(into)
+    }
+}
+
+impl Write for Socket {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        (&*self.stream).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(crate) enum Stream {
+    Plain(Socket),
+    Tls(Box<StreamOwned<ServerConnection, Socket>>),
+}
+
+impl Read for Stream {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(socket) => socket.read(into),
+            Self::Tls(tls) => tls.read(into),
+        }
+    }
+}
+
+impl Stream {
+    pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Plain(socket) => socket.write_all(bytes),
+            Self::Tls(tls) => tls.write_all(bytes).and_then(|()| tls.flush()),
+        }
+    }
+}
+
+pub(crate) fn malformed(what: impl ToString) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.to_string())
+}
+
+/// What a client has sent.
+pub(crate) enum Received {
+    Message(PgWireFrontendMessage),
+    /// A message of this type that cannot be taken.
+    Refused(u8, Error),
+}
+
+pub(crate) struct Wire {
+    stream: BufReader<Stream>,
+    context: DecodeContext,
+    unsent: Vec<u8>,
+    scratch: BytesMut,
+}
+
+impl Wire {
+    /// Once the client has said who he is.
+    pub(crate) fn new(stream: Stream) -> Self {
+        let mut context = DecodeContext::new(ProtocolVersion::PROTOCOL3_0);
+        (context.awaiting_frontend_ssl, context.awaiting_frontend_startup) = (false, false);
+        Self { stream: BufReader::new(stream), context, unsent: Vec::new(), scratch: BytesMut::new() }
+    }
+
+    /// He has logged in, and may be silent for as long as he likes.
+    pub(crate) fn wait_for_ever(&mut self) -> io::Result<()> {
+        let socket = match self.stream.get_mut() {
+            Stream::Plain(socket) => socket,
+            Stream::Tls(tls) => &mut tls.sock,
+        };
+        socket.deadline = None;
+        socket.stream.set_read_timeout(None)
+    }
+
+    pub(crate) fn receive(&mut self, limit: usize) -> io::Result<Received> {
+        let mut head = [0; 5];
+        self.stream.read_exact(&mut head)?;
+        let [kind, length @ ..] = head;
+        let length = (u32::from_be_bytes(length) as usize)
+            .checked_sub(4)
+            .ok_or_else(|| malformed("invalid message length"))?;
+        if length > limit {
+            io::copy(&mut self.stream.by_ref().take(length as u64), &mut io::sink())?;
+            let message = format!("a message has {length} bytes, and the limit is {limit}");
+            return Ok(Received::Refused(kind, Error { code: "54000", message }));
+        }
+        let mut frame = BytesMut::zeroed(5 + length);
+        frame[..5].copy_from_slice(&head);
+        self.stream.read_exact(&mut frame[5..])?;
+        // The text of a statement would be mended without a word.
+        let text = frame[5..]
+            .split(|byte| *byte == 0)
+            .nth(usize::from(kind == b'P'))
+            .filter(|_| matches!(kind, b'P' | b'Q'));
+        if text.is_some_and(|text| std::str::from_utf8(text).is_err()) {
+            return Ok(Received::Refused(kind, crate::values::not_utf8()));
+        }
+        let message = PgWireFrontendMessage::decode(&mut frame, &self.context).map_err(malformed)?;
+        message.map(Received::Message).ok_or_else(|| malformed("invalid message format"))
+    }
+
+    pub(crate) fn put(&mut self, message: &impl Message) -> io::Result<()> {
+        self.scratch.clear();
+        message.encode(&mut self.scratch).map_err(malformed)?;
+        self.unsent.extend_from_slice(&self.scratch);
+        self.send_if_much()
+    }
+
+    /// Puts a row of so many values, which `write` appends: rows are too many to be made as messages first.
+    pub(crate) fn put_row(&mut self, values: usize, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+        self.unsent.push(b'D');
+        crate::values::with_length(&mut self.unsent, 4, |out| {
+            out.extend((values as u16).to_be_bytes());
+            write(out);
+        });
+        self.send_if_much()
+    }
+
+    /// `severity`: `ERROR`, or `FATAL` before the connection is closed.
+    pub(crate) fn put_error(&mut self, severity: &str, error: &Error) -> io::Result<()> {
+        self.put(&ErrorResponse::new(fields(severity, error.code, &error.message)))
+    }
+
+    pub(crate) fn put_notice(&mut self, message: &str) -> io::Result<()> {
+        self.put(&NoticeResponse::new(fields("NOTICE", "00000", message)))
+    }
+
+    fn send_if_much(&mut self) -> io::Result<()> {
+        if self.unsent.len() >= SEND_BYTES { self.send() } else { Ok(()) }
+    }
+
+    pub(crate) fn send(&mut self) -> io::Result<()> {
+        let sent = self.stream.get_mut().send(&self.unsent);
+        self.unsent.clear();
+        self.unsent.shrink_to(2 * SEND_BYTES);
+        sent
+    }
+}
+
+fn fields(severity: &str, code: &str, message: &str) -> Vec<(u8, String)> {
+    let message = message.chars().filter(|letter| *letter != '\0').take(4_000).collect();
+    vec![(b'S', severity.to_owned()), (b'V', severity.to_owned()), (b'C', code.to_owned()), (b'M', message)]
+}
