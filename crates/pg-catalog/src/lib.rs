@@ -3,6 +3,8 @@
 //! It is a small interpreter of PostgreSQL's `SELECT` over rows in memory. [`prepare`] binds a query to a typed
 //! tree, which [`Prepared::run`] evaluates row by row. What cannot be computed exactly as PostgreSQL does is refused.
 //! Strings compare as in the collation `C`.
+//!
+//! Nesting is bounded, but the deepest query that is allowed needs a stack of 32 MiB in a build without optimisation.
 
 mod bind;
 mod catalog;
