@@ -56,7 +56,10 @@ pub(crate) struct Preparer<'a> {
     pub(crate) engine: &'a mut dyn Engine,
     pub(crate) tables: Arc<Tables>,
     pub(crate) generation: u64,
+    pub(crate) user: &'a str,
     pub(crate) database: &'a str,
+    /// The database of the engine's session.
+    pub(crate) current: String,
     pub(crate) zone: Zone,
 }
 
@@ -197,7 +200,14 @@ impl Preparer<'_> {
                 }
             }
         }
-        Context { tables: &self.tables, names, database: self.database, targets: Vec::new() }
+        Context {
+            tables: &self.tables,
+            names,
+            user: self.user,
+            database: self.database,
+            schema: self.tables.schema(&self.current),
+            targets: Vec::new(),
+        }
     }
 
     fn query(&mut self, text: &str, tokens: &[Token<'_>], given: &[Type]) -> Result<Found> {

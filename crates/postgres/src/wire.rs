@@ -17,6 +17,9 @@ use crate::error::Error;
 /// What waits is sent when there is so much.
 const SEND_BYTES: usize = 32 << 10;
 
+/// A frame of up to so many times its limit is skipped, and the session goes on.
+const MAX_SKIPPED: usize = 32;
+
 /// A socket that may have to be done with by some time, however slowly the client sends.
 pub(crate) struct Socket {
     pub(crate) stream: Arc<TcpStream>,
@@ -108,6 +111,7 @@ impl Wire {
         let [kind, length @ ..] = head;
         let length = (u32::from_be_bytes(length) as usize)
             .checked_sub(4)
+            .filter(|length| *length <= MAX_SKIPPED * limit)
             .ok_or_else(|| malformed("invalid message length"))?;
         if length > limit {
             io::copy(&mut self.stream.by_ref().take(length as u64), &mut io::sink())?;

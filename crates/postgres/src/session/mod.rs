@@ -174,11 +174,14 @@ impl Session {
     /// Of a text that is one statement.
     pub(crate) fn prepare(&mut self, text: &str, given: &[Type]) -> Result<Arc<Statement>> {
         let (tables, generation) = (self.engine.tables()?, self.generation);
+        let current = self.engine.session().catalog().current().database.clone();
         let prepared = Preparer {
             engine: &mut *self.engine,
             tables,
             generation,
+            user: &self.user,
             database: &self.database,
+            current,
             zone: self.zone,
         }
         .prepare(text, given);

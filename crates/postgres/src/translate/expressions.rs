@@ -27,10 +27,6 @@ fn negated(is_negated: bool, text: String) -> Expr {
     raw(if is_negated { format!("(NOT {text})") } else { text })
 }
 
-fn is_column(expr: &Expr) -> bool {
-    matches!(expr, Expr::Identifier(_) | Expr::CompoundIdentifier(_))
-}
-
 impl Rewriter<'_> {
     pub(super) fn expression(&mut self, expr: Expr) -> Result<Expr> {
         Ok(match expr {
@@ -78,6 +74,7 @@ impl Rewriter<'_> {
             Expr::Collate { expr, collation } if matches!(&*collation.to_string(), "`C`" | "`POSIX`") => {
                 *expr
             }
+            Expr::Identifier(name) if name.value == "`current_schema`" => self.text(self.context.schema)?,
             Expr::Function(function) => self.function(function)?,
             other => other,
         })
@@ -110,6 +107,10 @@ impl Rewriter<'_> {
         } else {
             Ok(self.add(Slot { source: Source::Literal(text), role: Role::Text, kind: None }))
         }
+    }
+
+    fn text(&mut self, text: &str) -> Result<Expr> {
+        self.value(Value::SingleQuotedString(text.to_owned()))
     }
 
     /// Strings among these have the type of the others.
@@ -166,11 +167,15 @@ impl Rewriter<'_> {
         }
         match op {
             Op::PGExp => raw(format!("POWER({left}, {right})")),
-            // As they are, the engine joins by them.
-            Op::Eq if both.iter().all(|side| is_column(side)) => Expr::BinaryOp { left, op, right },
-            Op::Eq | Op::NotEq | Op::Lt | Op::LtEq | Op::Gt | Op::GtEq | Op::Plus | Op::Minus => {
-                typed(&op.to_string(), both)
-            }
+            Op::Eq
+            | Op::NotEq
+            | Op::Lt
+            | Op::LtEq
+            | Op::Gt
+            | Op::GtEq
+            | Op::Plus
+            | Op::Minus
+            | Op::Divide => typed(&op.to_string(), both),
             _ => Expr::BinaryOp { left, op, right },
         }
     }
@@ -212,6 +217,9 @@ impl Rewriter<'_> {
             slot.is_some_and(|slot| matches!(&slot.source, Source::Literal(flags) if flags == "g"))
         };
         let called = match (name, &mut args[..]) {
+            ("current_user" | "session_user" | "user", []) => return self.text(self.context.user),
+            ("current_database" | "current_catalog", []) => return self.text(self.context.database),
+            ("current_schema", []) => return self.text(self.context.schema),
             ("concat", all) => return Ok(raw(format!("CONCAT_WS('', {})", texts(all)))),
             ("concat_ws", all) => return Ok(raw(format!("CONCAT_WS({})", texts(all)))),
             ("greatest" | "least", all) => {

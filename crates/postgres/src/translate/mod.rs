@@ -58,8 +58,11 @@ pub(crate) struct Context<'a> {
     pub(crate) tables: &'a Tables,
     /// The names of the tables that it mentions and of their columns, by the same in lower case.
     pub(crate) names: BTreeMap<String, String>,
+    pub(crate) user: &'a str,
     /// The database that the client has named.
     pub(crate) database: &'a str,
+    /// The current schema.
+    pub(crate) schema: &'a str,
     /// Of the columns that its rows are written to.
     pub(crate) targets: Vec<TypeKind>,
 }

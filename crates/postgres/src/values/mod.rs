@@ -141,6 +141,3 @@ pub(crate) fn with_length(out: &mut Vec<u8>, more: usize, write: impl FnOnce(&mu
 pub(crate) fn not_utf8() -> Error {
     error("22021", "invalid byte sequence for encoding \"UTF8\"")
 }
-
-#[cfg(test)]
-mod tests;

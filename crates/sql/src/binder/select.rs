@@ -21,6 +21,7 @@ use super::state_ttl::StateTtl;
 use super::subquery::{hold, is_held};
 use super::user_functions::unknown_function;
 use crate::error::SqlError;
+use crate::expr::parameter::Parameters;
 use crate::expr::{ScalarExpr, conjuncts};
 use crate::parser;
 use crate::plan::{Column, Plan, column, same};
@@ -282,7 +283,9 @@ impl ast::VisitorMut for Substitution<'_, '_> {
                 });
                 format!("$agg{at}")
             }
-            _ if has_aggregate(node) => return ControlFlow::Continue(()),
+            _ if has_aggregate(node) || Parameters::number(node).is_some() => {
+                return ControlFlow::Continue(());
+            }
             _ => match self.binder.scalar(node, self.scope) {
                 Ok(bound) => match self.keys.iter().position(|k| same(k, &bound)) {
                     Some(key) => format!("$key{key}"),

@@ -29,7 +29,7 @@ impl Parameters {
     }
 
     /// The number of the parameter that an expression is.
-    pub(super) fn number(expr: &Ast) -> Option<usize> {
+    pub(crate) fn number(expr: &Ast) -> Option<usize> {
         match expr {
             Ast::Identifier(name) => name.value.strip_prefix(PREFIX)?.parse().ok(),
             Ast::Nested(inner) => Self::number(inner),

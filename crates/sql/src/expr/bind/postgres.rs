@@ -72,6 +72,13 @@ pub(super) fn build(name: &str, mut args: Vec<ScalarExpr>) -> Built {
         ("||", one, other) if is_string(&one) || is_string(&other) => {
             call(name, vec![text(first)?, text(last)?])
         }
+        // Flink's quotient may have as few as six decimals.
+        ("/", one, other)
+            if [&one, &other].iter().any(|kind| matches!(kind, T::Decimal { .. }))
+                && !is_approximate(&other) =>
+        {
+            call(name, vec![build("AVERAGED", vec![first])?, last])
+        }
         ("TEXT", ..) => text(first),
         ("ROUND", of, _) if args.len() == 1 && is_approximate(&of) => to_even(first),
         ("WHOLE", of, _) if is_approximate(&of) => to_even(first),

@@ -177,6 +177,14 @@ impl Harness {
         Ok(self.take_snapshot()?.into_segments())
     }
 
+    /// Tells the operator that its last checkpoint is complete.
+    ///
+    /// # Errors
+    /// Those of the operator.
+    pub fn complete(&mut self) -> OperatorResult<()> {
+        self.operator.on_checkpoint_complete(self.next_checkpoint - 1)
+    }
+
     fn take_snapshot(&mut self) -> OperatorResult<StateWriter<'static>> {
         self.operator.flush(&mut self.output)?;
         let captured = self.operator.snapshot(self.next_checkpoint)?;

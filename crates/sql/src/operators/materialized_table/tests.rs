@@ -1,1 +1,184 @@
+//! Random changes, checkpoints and restores beside a model: readers see the latest complete checkpoint, and nothing else.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use proptest::prelude::*;
+use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
+use streamkeeper_dataflow::queryable::{Answer, Piece, Question, Request, Trouble, served};
+use streamkeeper_dataflow::spill::memory::StateMemory;
+
+use super::follow::{BEGIN, WHOLE, mark};
+use super::reader::repeated;
+use super::{Follow, Keep, Shape};
+use crate::operators::harness::{Harness, batch, rows};
+
+const KEYS: u16 = 300;
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// Of each a key, a value, and whether it is added.
+    Changes(Vec<(u16, u8, bool)>),
+    Checkpoint,
+    Complete,
+    Restart,
+    /// A scan begins, and is read at the end.
+    SlowReader,
+    /// A follower reads all rows again.
+    Follow,
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let changes =
+        prop::collection::vec((0..KEYS, 0..3u8, prop::bool::weighted(0.7)), 1..200).prop_map(Step::Changes);
+    let others = [
+        Step::Checkpoint,
+        Step::Checkpoint,
+        Step::Checkpoint,
+        Step::Complete,
+        Step::Complete,
+        Step::Restart,
+        Step::SlowReader,
+        Step::Follow,
+    ];
+    prop::collection::vec(prop_oneof![changes, prop::sample::select(others.to_vec())], 1..60)
+}
+
+/// How often each row is there.
+type Model = BTreeMap<(u16, u8), usize>;
+
+fn lines(model: &Model) -> Vec<String> {
+    let mut all: Vec<_> =
+        model.iter().flat_map(|((key, value), count)| vec![format!("{key}|v{value}"); *count]).collect();
+    all.sort();
+    all
+}
+
+fn of_lines(fields: &[Field], changelog: bool, lines: &[String]) -> RecordBatch {
+    batch(fields, changelog, &lines.iter().map(String::as_str).collect::<Vec<_>>()).unwrap()
+}
+
+/// Applies the changes that can be, and gives them.
+fn change(model: &mut Model, changes: &[(u16, u8, bool)], has_key: bool) -> Vec<String> {
+    let mut given = Vec::new();
+    for (key, value, adds) in changes.iter().copied() {
+        if has_key {
+            model.retain(|row, _| row.0 != key);
+        }
+        let count = model.entry((key, value)).or_default();
+        if adds || has_key || *count > 0 {
+            *count = if adds { *count + 1 } else { count.saturating_sub(1) };
+            given.push(format!("{}|{key}|v{value}", if adds { "+I" } else { "-D" }));
+        }
+    }
+    given
+}
+
+fn ask(shape: &Shape, question: Question) -> Result<Box<dyn Answer>, Trouble> {
+    served(&"0".repeat(32), 0)?.ask(&Request { wanted: &shape.wanted(&[0, 1]), seen: None, question })
+}
+
+fn counted(answer: Box<dyn Answer>) -> Vec<RecordBatch> {
+    let mut all = Vec::new();
+    let mut take = |piece| {
+        all.extend(if let Piece::Rows(rows) = piece { Some(rows) } else { None });
+        true
+    };
+    answer.read(&mut take).unwrap();
+    all
+}
+
+fn read(answer: Box<dyn Answer>) -> Vec<String> {
+    let mut all = Vec::new();
+    let mut take = |batch| {
+        all.extend(rows(&[batch]));
+        true
+    };
+    counted(answer).iter().for_each(|batch| assert!(repeated(batch, &mut take).unwrap()));
+    all.sort();
+    all
+}
+
+fn check(steps: &[Step], has_key: bool, room: usize) {
+    let columns = vec![Field::new("k", TypeKind::Int.into()), Field::new("v", DataType::string())];
+    let shape = Shape { columns: columns.clone(), key: if has_key { vec![0] } else { Vec::new() } };
+    let memory = || Arc::new(StateMemory::new(room, std::env::temp_dir()));
+    let keep =
+        |state: &[_]| Harness::restore_within(memory(), Keep::new(shape.clone()), state, 0, 1).unwrap();
+    let follow = |state: &[_]| {
+        Harness::restore_within(memory(), Follow::new(columns.clone(), shape.kept_by(), 2), state, 0, 1)
+            .unwrap()
+    };
+    let every_key: Vec<String> = (0..KEYS)
+        .flat_map(|key| (0..if has_key { 1 } else { 3 }).map(move |value| format!("{key}|v{value}")))
+        .collect();
+    let every_key = of_lines(&columns, false, &every_key).project(&shape.kept_by()).unwrap();
+    let (mut task, mut follower, mut followed) = (keep(&[]), follow(&[]), Vec::<String>::new());
+    let (mut now, mut pending, mut shown, mut slow) =
+        (Model::new(), None, None::<(Model, Vec<_>)>, Vec::new());
+    for step in steps {
+        match (step, &shown) {
+            (Step::Changes(changes), _) => {
+                task.push(0, of_lines(&columns, true, &change(&mut now, changes, has_key))).unwrap()
+            }
+            (Step::Checkpoint, _) => pending = Some((now.clone(), task.checkpoint(false).unwrap())),
+            (Step::Complete, _) if pending.is_some() => {
+                task.complete().unwrap();
+                shown = pending.take();
+            }
+            (Step::Restart, Some((model, state))) => {
+                (task, now, pending) = (keep(state), model.clone(), None);
+                follower = follow(&follower.checkpoint(true).unwrap());
+            }
+            (Step::SlowReader, Some((model, _))) => {
+                slow.push((ask(&shape, Question::All).unwrap(), lines(model)))
+            }
+            (Step::Follow, Some((model, _))) => {
+                let [begin, whole] = [BEGIN, WHOLE].map(|what| mark(&Follow::input(&columns), what).unwrap());
+                let all = [vec![begin], counted(ask(&shape, Question::All).unwrap()), vec![whole]].concat();
+                all.into_iter().for_each(|rows| follower.push(0, rows).unwrap());
+                for change in follower.take() {
+                    match change.split_at(3) {
+                        ("+I|" | "+U|", row) => followed.push(row.to_owned()),
+                        (_, row) => drop(followed.swap_remove(
+                            followed.iter().position(|known| known == row).expect("it was given"),
+                        )),
+                    }
+                }
+                followed.sort();
+                assert_eq!(followed, lines(model));
+            }
+            _ => {}
+        }
+        let Some((model, _)) = &shown else {
+            assert!(matches!(ask(&shape, Question::All), Err(Trouble::Passing(_))));
+            continue;
+        };
+        let expected = lines(model);
+        assert_eq!(ask(&shape, Question::Status).unwrap().head().unwrap().rows, expected.len() as u64);
+        assert_eq!(read(ask(&shape, Question::All).unwrap()), expected, "a scan after {step:?}");
+        // Lookups bring rows back from disk, where some are to stay.
+        let some =
+            if matches!(step, Step::Checkpoint) { every_key.num_rows() } else { every_key.num_rows() / 30 };
+        let asked = |row: &&String| some == every_key.num_rows() || row.find('|') == Some(1);
+        let found = read(ask(&shape, Question::Keys(every_key.slice(0, some))).unwrap());
+        assert_eq!(
+            found.iter().collect::<Vec<_>>(),
+            expected.iter().filter(asked).collect::<Vec<_>>(),
+            "lookups after {step:?}"
+        );
+    }
+    drop(task);
+    assert!(matches!(ask(&shape, Question::Status), Err(Trouble::Passing(_))));
+    slow.into_iter().for_each(|(answer, expected)| assert_eq!(read(answer), expected, "a slow reader"));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(40))]
+
+    #[test]
+    fn readers_see_the_latest_complete_checkpoint(steps in steps(), has_key: bool, room in prop::sample::select(vec![usize::MAX, 1])) {
+        check(&steps, has_key, room);
+    }
+}
