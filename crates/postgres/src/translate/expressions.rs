@@ -27,6 +27,16 @@ fn negated(is_negated: bool, text: String) -> Expr {
     raw(if is_negated { format!("(NOT {text})") } else { text })
 }
 
+/// Whether it is a long chain such as `a + b + …`. As calls its links nest, which the engine allows far less of.
+fn is_long(expr: &Expr) -> bool {
+    const LINKS: usize = 12;
+    match expr {
+        Expr::BinaryOp { op, .. } => matches!(op, Op::Plus | Op::Minus | Op::Divide | Op::StringConcat),
+        Expr::Value(value) => matches!(&value.value, Value::Placeholder(text) if text.split('(').take_while(|call| call.contains(POSTGRES_PREFIX)).count() >= LINKS),
+        _ => false,
+    }
+}
+
 impl Rewriter<'_> {
     pub(super) fn expression(&mut self, expr: Expr) -> Result<Expr> {
         Ok(match expr {
@@ -156,6 +166,10 @@ impl Rewriter<'_> {
         let both = [&*left, &*right];
         let matches = |flags: &str| format!("REGEXP({left}, '{flags}' || {right})");
         match op {
+            Op::Plus | Op::Minus | Op::Divide | Op::StringConcat if is_long(&left) => {
+                self.beside(both);
+                return Expr::BinaryOp { left, op, right };
+            }
             Op::StringConcat => return typed("||", both),
             Op::PGRegexMatch | Op::PGRegexNotMatch => {
                 return negated(op == Op::PGRegexNotMatch, matches("(?s)"));
