@@ -32,7 +32,9 @@ fn is_long(expr: &Expr) -> bool {
     const LINKS: usize = 12;
     match expr {
         Expr::BinaryOp { op, .. } => matches!(op, Op::Plus | Op::Minus | Op::Divide | Op::StringConcat),
-        Expr::Value(value) => matches!(&value.value, Value::Placeholder(text) if text.split('(').take_while(|call| call.contains(POSTGRES_PREFIX)).count() >= LINKS),
+        Expr::Value(value) => {
+            matches!(&value.value, Value::Placeholder(text) if text.split('(').take_while(|call| call.contains(POSTGRES_PREFIX)).count() >= LINKS)
+        }
         _ => false,
     }
 }

@@ -13,6 +13,7 @@ mod gc;
 mod iceberg;
 mod live_config;
 mod manual;
+mod materialized;
 mod operate;
 mod oracle;
 mod queries;

@@ -50,7 +50,7 @@ type Model = BTreeMap<(u16, u8), usize>;
 
 fn lines(model: &Model) -> Vec<String> {
     let mut all: Vec<_> =
-        model.iter().flat_map(|((key, value), count)| vec![format!("{key}|v{value}"); *count]).collect();
+        model.iter().flat_map(|((key, value), count)| vec![format!("[{key}, v{value}]"); *count]).collect();
     all.sort();
     all
 }
@@ -92,7 +92,7 @@ fn counted(answer: Box<dyn Answer>) -> Vec<RecordBatch> {
 fn read(answer: Box<dyn Answer>) -> Vec<String> {
     let mut all = Vec::new();
     let mut take = |batch| {
-        all.extend(rows(&[batch]));
+        all.extend(rows(&[batch]).iter().map(|row| row[2..].to_owned()));
         true
     };
     counted(answer).iter().for_each(|batch| assert!(repeated(batch, &mut take).unwrap()));
@@ -139,8 +139,8 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
                 let all = [vec![begin], counted(ask(&shape, Question::All).unwrap()), vec![whole]].concat();
                 all.into_iter().for_each(|rows| follower.push(0, rows).unwrap());
                 for change in follower.take() {
-                    match change.split_at(3) {
-                        ("+I|" | "+U|", row) => followed.push(row.to_owned()),
+                    match change.split_at(2) {
+                        ("+I" | "+U", row) => followed.push(row.to_owned()),
                         (_, row) => drop(followed.swap_remove(
                             followed.iter().position(|known| known == row).expect("it was given"),
                         )),
@@ -161,7 +161,7 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
         // Lookups bring rows back from disk, where some are to stay.
         let some =
             if matches!(step, Step::Checkpoint) { every_key.num_rows() } else { every_key.num_rows() / 30 };
-        let asked = |row: &&String| some == every_key.num_rows() || row.find('|') == Some(1);
+        let asked = |row: &&String| some == every_key.num_rows() || row.find(',') == Some(2);
         let found = read(ask(&shape, Question::Keys(every_key.slice(0, some))).unwrap());
         assert_eq!(
             found.iter().collect::<Vec<_>>(),

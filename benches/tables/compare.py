@@ -1,0 +1,168 @@
+#!/usr/bin/env python3
+"""A materialized table beside the same query into PostgreSQL: rows a second into each, and lookups by key while its stream is at half load.
+
+    compare.py BINARY [--keys N] [--seconds S] [--postgres DIRECTORY]
+
+It starts `streamkeeper standalone` and a PostgreSQL of its own on this machine; pgbench asks both. Each stream adds random amounts to random keys. CPU is that
+of the servers together, without pgbench. As root it runs PostgreSQL as the user `postgres`.
+"""
+import argparse
+import contextlib
+import glob
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator
+
+QUERY = "SELECT k, COUNT(*) AS n, SUM(amount) AS total FROM {source} GROUP BY k"
+UNLIMITED = 1_000_000_000
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def family(pid: int) -> list[int]:
+    children = [int(child) for path in glob.glob(f"/proc/{pid}/task/*/children") for child in read(path).split()]
+    return [pid, *(member for child in children for member in family(child))]
+
+
+def read(path: str) -> str:
+    try:
+        with open(path) as file:
+            return file.read()
+    except OSError:
+        # The process has ended.
+        return ""
+
+
+class Bench:
+    def __init__(self, args: argparse.Namespace, directory: str) -> None:
+        self.args, self.directory, self.ours, self.theirs, self.rest = args, directory, free_port(), free_port(), free_port()
+        self.servers: list[subprocess.Popen] = []
+
+    def start_postgres(self) -> None:
+        os.chmod(self.directory, 0o777)
+        how = {"user": "postgres" if os.getuid() == 0 else None, "cwd": self.directory, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        subprocess.run([f"{self.args.postgres}/initdb", "-D", "pg", "-U", "postgres", "-A", "trust"], check=True, **how)
+        self.servers.append(subprocess.Popen([f"{self.args.postgres}/postgres", "-D", "pg", "-p", str(self.theirs), "-h", "127.0.0.1", "-k", self.directory,
+                                              "-c", "shared_buffers=512MB", "-c", "max_wal_size=4GB"], **how))
+
+    @contextlib.contextmanager
+    def streaming(self, target: int, rate: int) -> Iterator[None]:
+        """A fresh cluster whose one job writes to the table that is asked at this port. All keys are there when it begins to count."""
+        keys = [f"rest.port={self.rest}", "jobmanager.rpc.port=0", f"sql.postgres.port={self.ours}", "execution.checkpointing.interval=1s"]
+        command = [self.args.binary, "standalone", "--data-dir", tempfile.mkdtemp(dir=self.directory), "--zookeeper-port", "0"]
+        cluster = subprocess.Popen([*command, *(part for key in keys for part in ("--set", key))], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        self.servers.append(cluster)
+        try:
+            cluster.stdout.readline()
+            numbers = "(k INT NOT NULL, amount BIGINT) WITH ('connector' = 'datagen', 'fields.amount.min' = '0', 'fields.amount.max' = '999'"
+            self.sql(self.ours, f"CREATE TABLE every {numbers}, 'rows-per-second' = '{UNLIMITED}', 'fields.k.kind' = 'sequence', 'fields.k.start' = '1', "
+                                f"'fields.k.end' = '{self.args.keys}'); CREATE TABLE endless {numbers}, 'rows-per-second' = '{rate}', 'fields.k.min' = '1', "
+                                f"'fields.k.max' = '{self.args.keys}')")
+            query = QUERY.format(source="(SELECT * FROM every UNION ALL SELECT * FROM endless)")
+            if target == self.ours:
+                self.sql(self.ours, f"CREATE MATERIALIZED TABLE sums (PRIMARY KEY (k) NOT ENFORCED) AS {query}")
+            else:
+                self.sql(self.theirs, "DROP TABLE IF EXISTS sums; CREATE TABLE sums (k int PRIMARY KEY, n bigint, total bigint)")
+                self.sql(self.ours, "CREATE TABLE copy (k INT, n BIGINT, total BIGINT, PRIMARY KEY (k) NOT ENFORCED) WITH ('connector' = 'jdbc', 'url' = "
+                                    f"'jdbc:postgresql://127.0.0.1:{self.theirs}/postgres', 'table-name' = 'sums', 'username' = 'postgres', 'password' = 'none', "
+                                    f"'sink.buffer-flush.max-rows' = '10000'); INSERT INTO copy {query}")
+            while int(self.sql(target, "SELECT count(*) FROM sums")) < self.args.keys:
+                time.sleep(1)
+            time.sleep(2)
+            yield
+        finally:
+            self.servers.pop().kill()
+            cluster.wait()
+
+    def client(self, program: str, port: int, *words: str) -> str:
+        command = [f"{self.args.postgres}/{program}", "-h", "127.0.0.1", "-p", str(port), "-U", "postgres", *words]
+        return subprocess.run(command, cwd=self.directory, check=True, capture_output=True, text=True).stdout
+
+    def sql(self, port: int, text: str) -> str:
+        return self.client("psql", port, "-XAt", "-c", text)
+
+    def rows(self) -> tuple[int, float]:
+        """What the sources have read, and when that number was new."""
+        def ask(path: str) -> dict:
+            with urllib.request.urlopen(f"http://127.0.0.1:{self.rest}/v1/streamkeeper/{path}") as answer:
+                return json.load(answer)
+
+        def count() -> int:
+            vertices = ask("jobs/" + ask("jobs")["jobs"][0]["jobid"])["vertices"]
+            return sum(subtask["metrics"]["numRecordsIn"] for vertex in vertices if vertex["is_source"] for subtask in vertex["subtasks"])
+        before = count()
+        while (now := count()) == before:
+            time.sleep(0.02)
+        return now, time.monotonic()
+
+    def cpu(self) -> float:
+        fields = [read(f"/proc/{pid}/stat").rpartition(")")[2].split()[11:15] for server in self.servers for pid in family(server.pid)]
+        return sum(int(ticks) for four in fields for ticks in four) / os.sysconf("SC_CLK_TCK")
+
+    def lookups(self, port: int, *options: str) -> str:
+        with open(f"{self.directory}/lookup.sql", "w") as file:
+            file.write(f"\\set k random(1, {self.args.keys})\nSELECT n, total FROM sums WHERE k = :k;\n")
+        said = self.client("pgbench", port, "-n", "-M", "prepared", "-c", "4", "-T", str(self.args.seconds), "-f", "lookup.sql", "-l", *options)
+        micros = []
+        for path in glob.glob(f"{self.directory}/pgbench_log.*"):
+            micros += [int(line.split()[2]) for line in read(path).splitlines()]
+            os.remove(path)
+        micros.sort()
+        return f"{float(re.search(r'tps = ([0-9.]+)', said).group(1)):,.0f} lookups/s, p99 {micros[len(micros) * 99 // 100] / 1000:.2f} ms"
+
+    def measure(self, what: str, port: int, reads: str) -> float:
+        """Prints and gives the rows a second of the stream that runs, beside some reads."""
+        (before, began), cpu, said = self.rows(), self.cpu(), []
+        if reads == "lookups":
+            said.append(self.lookups(port))
+        elif reads == "dashboards":
+            paced = threading.Thread(target=lambda: said.append(self.lookups(port, "-R", "1000")))
+            paced.start()
+            while paced.is_alive():
+                self.sql(port, "SELECT k, total FROM sums ORDER BY total DESC LIMIT 10")
+                paced.join(1)
+        else:
+            time.sleep(self.args.seconds)
+        (after, ended), cpu = self.rows(), self.cpu() - cpu
+        peaks = [max(int(peak) for pid in family(server.pid) for peak in re.findall(r"VmHWM:\s+(\d+)", read(f"/proc/{pid}/status"))) for server in self.servers]
+        peak = sum(peaks[port == self.ours:]) >> 10
+        print(f"{what:46} {(after - before) / (ended - began):10,.0f} rows/s  {cpu / (ended - began):.2f} CPU s/s  {peak:5} MiB  {' '.join(said)}", flush=True)
+        return (after - before) / (ended - began)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("binary", type=os.path.abspath)
+    parser.add_argument("--keys", type=int, default=1_000_000)
+    parser.add_argument("--seconds", type=int, default=10)
+    parser.add_argument("--postgres", default="/usr/lib/postgresql/15/bin")
+    bench = Bench(parser.parse_args(), tempfile.mkdtemp(prefix="tables-"))
+    try:
+        bench.start_postgres()
+        for name, port in [("materialized table", bench.ours), ("PostgreSQL by jdbc", bench.theirs)]:
+            with bench.streaming(port, UNLIMITED):
+                most = bench.measure(f"{name}, full load", port, "none")
+                bench.measure(f"{name}, full load, dashboards", port, "dashboards")
+            with bench.streaming(port, int(most / 2)):
+                bench.measure(f"{name}, half load, lookups", port, "lookups")
+    finally:
+        for server in bench.servers:
+            server.terminate()
+            server.wait()
+        shutil.rmtree(bench.directory)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,79 @@
+//! Materialized tables in a cluster of one process. `cluster/materialized_tables.py` has them under faults.
+
+use std::path::Path;
+
+use crate::standalone::Standalone;
+use crate::support::{fail, root};
+
+fn rows(cluster: &Standalone, query: &str) -> String {
+    let output = cluster.client(&["sql", "--format", "csv", "-e", query]);
+    String::from_utf8_lossy(if output.status.success() { &output.stdout } else { &output.stderr })
+        .into_owned()
+}
+
+fn put(directory: &Path, name: &str, rows: &str) {
+    std::fs::write(directory.join("incomplete"), rows).unwrap();
+    std::fs::rename(directory.join("incomplete"), directory.join("orders").join(name)).unwrap();
+}
+
+#[test]
+fn the_example_has_the_numbers_of_its_page() {
+    let directory = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(root().join("examples"), directory.path().join("examples")).unwrap();
+    let (cluster, script) = (
+        Standalone::start(directory.path()),
+        std::fs::read_to_string(root().join("examples/dashboard/delays.sql")).unwrap(),
+    );
+    let script = format!("--execute={script}");
+    // It may be run again.
+    assert!((0..2).all(|_| cluster.client(&["run", &script]).status.success()));
+    assert_eq!(cluster.jobs().len(), 1);
+    let query = "SELECT airport, SUM(flights) AS n FROM delays GROUP BY airport ORDER BY n DESC";
+    cluster.until(|| rows(&cluster, query) == "airport,n\nEWR,9893\nJFK,9161\nLGA,7950\n");
+}
+
+#[test]
+fn rows_outlive_their_process_and_a_source_that_is_broken() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir(directory.path().join("orders")).unwrap();
+    put(directory.path(), "1.csv", "de,1\nfr,2\n,5\nde,3\n");
+    let cluster = Standalone::start(directory.path());
+    cluster.succeed(
+        "CREATE DATABASE shop;
+         CREATE TABLE orders (country STRING, amount INT)
+         WITH ('connector' = 'filesystem', 'path' = 'orders', 'format' = 'csv', 'csv.null-literal' = '', 'source.monitor-interval' = '100 ms');
+         CREATE MATERIALIZED TABLE shop.sales AS SELECT country, SUM(amount) AS total FROM orders GROUP BY country;
+         CREATE MATERIALIZED TABLE once AS SELECT * FROM (VALUES (1), (1), (2)) v (n)",
+    );
+    let (query, expected) = ("SELECT * FROM shop.sales ORDER BY total", "country,total\nfr,2\nde,4\n,5\n");
+    cluster.until(|| rows(&cluster, query) == expected);
+    for (statement, reason) in [
+        ("DROP TABLE shop.sales", "use DROP MATERIALIZED TABLE"),
+        ("INSERT INTO shop.sales VALUES ('it', 1)", "materialized"),
+        ("CREATE MATERIALIZED TABLE other REFRESH_MODE = FULL AS SELECT * FROM orders", "REFRESH_MODE"),
+        ("ALTER MATERIALIZED TABLE orders SUSPEND", "no materialized table"),
+    ] {
+        assert!(cluster.fail(statement).contains(reason), "{statement}");
+    }
+    drop(cluster);
+    put(directory.path(), "2.csv", "it,many\n");
+    let cluster = Standalone::start(directory.path());
+    cluster.until(|| rows(&cluster, "SELECT SUM(n) AS n FROM once") == "n\n4\n");
+    let listed = || String::from_utf8(cluster.client(&["list"]).stdout).unwrap();
+    cluster.until(|| {
+        listed().contains("problem: its job") && !listed().contains("sales                        RUNNING")
+    });
+    cluster.succeed("ALTER MATERIALIZED TABLE shop.sales SUSPEND");
+    cluster.until(|| rows(&cluster, query) == expected);
+    put(directory.path(), "2.csv", "it,9\n");
+    cluster.succeed("ALTER MATERIALIZED TABLE shop.sales RESUME");
+    cluster.until(|| rows(&cluster, "SELECT total FROM shop.sales WHERE country = 'it'") == "total\n9\n");
+    cluster.succeed("ALTER MATERIALIZED TABLE shop.sales AS SELECT COUNT(*) AS n FROM orders; DROP MATERIALIZED TABLE once");
+    cluster.until(|| rows(&cluster, "SELECT * FROM shop.sales") == "n\n5\n");
+    assert!(!listed().contains("default_database.once   "), "{}", listed());
+}
+
+#[test]
+fn without_a_cluster_it_is_said_how_to_get_one() {
+    assert!(fail("CREATE MATERIALIZED TABLE t AS SELECT 1 AS n", &[], 2).contains("streamkeeper standalone"));
+}
