@@ -14,7 +14,8 @@ const AGGREGATES: &[&str] =
     &["count", "min", "max", "sum", "bool_and", "every", "bool_or", "array_agg", "string_agg"];
 
 /// These are computed as an array, whose elements become rows.
-const SETS: &[&str] = &["unnest", "generate_series", "generate_subscripts", "_pg_expandarray"];
+const SETS: &[&str] =
+    &["unnest", "generate_series", "generate_subscripts", "_pg_expandarray", "pg_partition_ancestors"];
 
 fn no_function(name: &str, args: &[Expr]) -> Error {
     let types: Vec<_> = args.iter().map(|arg| arg.data_type.name()).collect();

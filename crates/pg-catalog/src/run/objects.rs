@@ -56,6 +56,7 @@ pub(super) static FUNCTIONS: &[Function] = &[
     }),
     function(PRIVILEGES, &[T::ANY, T::ANY], T::BOOL, |_| Ok(true.into())),
     function(ABSENT, &[T::OID, T::ANY], T::TEXT, |_| Ok(Value::Null)).requiring(1),
+    function("pg_partition_ancestors", &[T::REGCLASS], T::REGCLASS, |_| Ok(Value::array([0; 0]))),
     function("pg_get_serial_sequence", &[T::TEXT, T::TEXT], T::TEXT, |_| Ok(Value::Null)),
     function("pg_get_expr", &[T::TEXT, T::OID, T::BOOL], T::TEXT, |c| Ok(c.get(0).clone())).requiring(2),
     function("pg_tablespace_location", &[T::OID], T::TEXT, |_| Ok("".into())),
