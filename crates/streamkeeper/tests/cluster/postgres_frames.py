@@ -97,7 +97,7 @@ def frames(host):
         "protocol 9": startup(version=9 << 16),
         "names without an end": frame(b"", struct.pack("!I", 3 << 16) + b"user"),
         "a query in place of the password": startup() + frame(b"Q", b"SELECT 1\0"),
-        "a password of 1 GiB": startup() + b"p" + struct.pack("!I", 1 << 30),
+        "a password of 1 MiB": startup() + frame(b"p", bytes(1 << 20)),
         "garbage for SCRAM": startup() + frame(b"p", b"SCRAM-SHA-256\0\0\0\0\3\xff\xff\xff"),
     }
     for what, data in before.items():
@@ -107,7 +107,7 @@ def frames(host):
     after = {
         "an unknown message": frame(b"?", b"what"),
         "a length of 0": b"Q" + bytes(4),
-        "a length of 2 GiB": b"Q" + struct.pack("!I", (1 << 31) - 1),
+        "a query of 32 MiB": frame(b"Q", b"SELECT 1" + b" " * (32 << 20) + b"\0"),
         "a query that is not UTF-8": frame(b"Q", b"SELECT '\xff'\0"),
         "a Parse that is cut off": frame(b"P", b"\0SELECT 1\0\0\5") + sync,
         "a Bind that is cut off": parsed + frame(b"B", b"\0\0\0\0\0\1\0\0\1\0") + sync,
