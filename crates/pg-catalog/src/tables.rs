@@ -156,7 +156,7 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
         usesuper bool=false; userepl bool=false; usebypassrls bool=false; passwd text='********'; valuntil timestamptz;
         useconfig text[]"),
     ("pg_settings", 12_002, Store::Settings, "name text; setting text; unit text; category text; short_desc text;
-        context text='user'; vartype text='string'; source text='default'"),
+        context text='user'; vartype text='string'; source text='default'; boot_val text"),
     ("pg_tables", 12_003, Store::Tables, "schemaname name=table_schema; tablename name=relname;
         tableowner name=current_user; tablespace name; hasindexes bool=relhasindex; hasrules bool=false;
         hastriggers bool=false; rowsecurity bool=false"),
@@ -164,7 +164,7 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
         viewowner name=current_user; definition text=pg_get_viewdef(oid)"),
     ("pg_indexes", 12_005, Store::Keys, "schemaname name=table_schema; tablename name=table_name;
         indexname name=conname; tablespace name; indexdef text=pg_get_indexdef(oid)"),
-    ("pg_keywords", 12_006, Store::Keywords, "word text"),
+    ("pg_get_keywords", 12_006, Store::Keywords, "word text"),
 
     ("schemata", 13_001, Store::Schemas, "catalog_name name=current_database(); schema_name name=nspname;
         schema_owner name=current_user; default_character_set_name name; sql_path varchar"),
@@ -211,6 +211,7 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
     ("pg_matviews", 12_007, Store::Empty, "schemaname name; matviewname name; matviewowner name; tablespace name;
         hasindexes bool; ispopulated bool; definition text"),
     ("pg_stat_user_tables", 12_008, Store::Empty, "relid oid; schemaname name; relname name; n_live_tup int8"),
+    ("pg_available_extensions", 12_009, Store::Empty, "name name; default_version text; comment text"),
     ("pg_attrdef", 2604, Store::Empty, "oid oid; adrelid oid; adnum int2; adbin text"),
     ("pg_auth_members", 1261, Store::Empty, "roleid oid; member oid; grantor oid; admin_option bool"),
     ("pg_depend", 2608, Store::Empty, r#"classid oid; objid oid; objsubid int4; refclassid oid; refobjid oid;
@@ -230,7 +231,7 @@ const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
     ("pg_proc", 1255, Store::Empty, r#"oid oid; proname name; pronamespace oid; proowner oid; prolang oid;
         prokind "char"; prosecdef bool; proisstrict bool; proretset bool; provolatile "char"; proparallel "char";
         pronargs int2; prorettype oid; proargtypes oidvector; proallargtypes oid[]; proargmodes "char"[];
-        proargnames text[]; prosrc text; proacl text[]"#),
+        proargnames text[]; proleakproof bool; prosrc text; proacl text[]"#),
     ("pg_publication", 6104, Store::Empty, "oid oid; pubname name; pubowner oid; puballtables bool; pubinsert bool;
         pubupdate bool; pubdelete bool; pubtruncate bool; pubviaroot bool"),
     ("pg_publication_namespace", 6237, Store::Empty, "oid oid; pnpubid oid; pnnspid oid"),

@@ -6,7 +6,7 @@ use super::call::function_name;
 use super::{Binder, Named, With, columns_of};
 use crate::names::{fold, split};
 use crate::plan::{Expr, Ids, Kind, Source};
-use crate::tables::{self, Store};
+use crate::tables;
 use crate::{Result, Type, error, unsupported};
 
 const MAX_TABLES: usize = 64;
@@ -134,9 +134,8 @@ impl Binder {
             }
             | TableFactor::Function { name, alias, args, with_ordinality, .. } => {
                 match function_name(name)?.as_str() {
-                    name @ "pg_get_keywords" => {
-                        self.declare(name, alias, columns_of(id, &[("word".to_owned(), Type::TEXT)]))?;
-                        Source::Store(Store::Keywords)
+                    name @ ("pg_get_keywords" | "pg_available_extensions") => {
+                        self.table(id, (Some("pg_catalog".to_owned()), name.to_owned()), alias)?
                     }
                     name => {
                         let args = self.arguments(args)?;
