@@ -24,7 +24,7 @@ const WATERMARK: &str = "watermark";
 const WATERMARK_TYPES: [&str; 2] = ["i64", "BIGINT"];
 /// About so many rows are sorted into key groups at a time, of about so many bytes: their text is put together.
 const PASS_ROWS: usize = 1 << 18;
-const PASS_BYTES: usize = 1 << 25;
+const PASS_BYTES: usize = 1 << 24;
 /// Rows that are written in one piece.
 const FRAME_ROWS: usize = 1 << 16;
 

@@ -1,5 +1,6 @@
 //! The `streamkeeper` command.
 
+mod allocator;
 mod analyze;
 mod bench_cluster;
 mod bench_keeper;
@@ -33,9 +34,6 @@ use std::process::ExitCode;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use streamkeeper::live_config;
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A stream processor that speaks Flink SQL.
 #[derive(Parser)]
@@ -220,6 +218,7 @@ fn main() -> ExitCode {
     );
     start_logging(server);
     allow_many_files();
+    allocator::follow_state();
     let outcome = match command {
         Command::Sql(args) => run::sql(&args),
         Command::Example => example::run(),

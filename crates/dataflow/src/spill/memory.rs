@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
 use super::machine::{self, Limit, part_of_machine};
 use crate::error::{OperatorError, OperatorResult};
@@ -29,9 +29,17 @@ pub struct StateMemory {
     machine: fn() -> Option<Limit>,
     /// While state has less, it is not why memory is gone.
     watched_from: OnceLock<usize>,
+    /// Whether state has had half of its limit.
+    was_scarce: Once,
 }
 
 static OF_PROCESS: OnceLock<Arc<StateMemory>> = OnceLock::new();
+static WHEN_SCARCE: OnceLock<fn()> = OnceLock::new();
+
+/// Has `tell` called when state first takes half of its limit: from then on an allocator should not keep for long what is freed. The first one counts.
+pub fn when_scarce(tell: fn()) {
+    let _ = WHEN_SCARCE.set(tell);
+}
 
 impl StateMemory {
     /// As [`StateMemory::new`]; where nothing can be written to the directory, which is then told, all stays in memory.
@@ -59,6 +67,7 @@ impl StateMemory {
             holders: AtomicUsize::new(0),
             machine: machine::scarcest,
             watched_from: OnceLock::new(),
+            was_scarce: Once::new(),
         }
     }
 
@@ -160,6 +169,9 @@ impl MemoryShare {
         let more = bytes.wrapping_sub(std::mem::replace(&mut self.used, bytes));
         self.holder.used.fetch_add(more, Ordering::Relaxed);
         let all = self.memory.used.fetch_add(more, Ordering::Relaxed).wrapping_add(more);
+        if all > self.memory.limit / 2 {
+            self.memory.was_scarce.call_once(|| WHEN_SCARCE.get().into_iter().for_each(|tell| tell()));
+        }
         all > self.memory.limit && bytes > self.part()
     }
 
@@ -262,6 +274,19 @@ mod tests {
         assert!(!large.is_too_large(1000) && large.is_too_large(1001));
         drop(large);
         assert_eq!(memory.used(), 0);
+    }
+
+    #[test]
+    fn it_is_told_once_that_state_takes_half_of_its_limit() {
+        // Other tests have memory of their own, on other threads.
+        thread_local!(static TOLD: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
+        when_scarce(|| TOLD.set(TOLD.get() + 1));
+        let mut share = MemoryShare::new(Arc::new(StateMemory::new(1000, "/tmp")));
+        let told = [500, 501, 100, 2000].map(|bytes| {
+            share.is_too_large(bytes);
+            TOLD.get()
+        });
+        assert_eq!(told, [0, 1, 1, 1]);
     }
 
     #[test]

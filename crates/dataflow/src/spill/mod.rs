@@ -19,7 +19,7 @@ mod run;
 pub mod wide;
 
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use self::filter::Filter;
 use self::kept::{Kept, page};
 use self::merge::Merged;
-use self::run::{Run, RunWriter, end_of};
+use self::run::{INDEX_BYTES, Run, RunWriter, end_of};
 use crate::error::{OperatorError, OperatorResult};
 use crate::key_group::key_group;
 use crate::notice;
@@ -46,6 +46,16 @@ const MERGE_PAUSE: Duration = Duration::from_secs(60);
 
 /// All filters together take no more of the memory than this part.
 const FILTER_PART: usize = 4;
+
+/// The indexes of all runs take about this part of the memory, or [`LEAST_INDEX_BYTES`]: blocks grow with what is on disk.
+const INDEX_PART: usize = 16;
+const LEAST_INDEX_BYTES: usize = 256 << 10;
+
+/// A whole block is read for one row, so that a small one is quicker.
+const BLOCK_BYTES: RangeInclusive<usize> = 1 << 10..=16 << 10;
+
+/// Those of rows that have no memory for being found, since they are read in their order.
+const ORDERED_BLOCK_BYTES: usize = 4 << 10;
 
 /// Blocks of a run that [`Spilled::take_before`] reads at a time.
 const BLOCKS_AT_ONCE: usize = 64;
@@ -78,8 +88,8 @@ pub struct Spilled {
     /// The latest checkpoint has what was written up to this turn. Runs from before and behind it are not merged, so that only new rows are written
     /// for the next one.
     saved: Option<u32>,
-    /// For all filters.
-    filter_bytes: usize,
+    /// Of which parts are for filters and indexes.
+    memory: usize,
     runs: Vec<Kept>,
     merging: Option<Merging>,
     merges_from: Option<Instant>,
@@ -90,12 +100,27 @@ pub struct Spilled {
 #[derive(Debug)]
 struct Merging {
     from: Vec<Arc<Run>>,
-    /// Places whose rows were taken out since.
+    /// The memory that the thread has.
+    bytes: usize,
+    /// Places whose rows were taken out of them since.
     taken: Vec<u64>,
     /// Those whose rows were removed.
     removed: Vec<Range<u64>>,
     is_given_up: Arc<AtomicBool>,
     work: JoinHandle<io::Result<Option<Kept>>>,
+}
+
+impl Merging {
+    fn has(&self, kept: &Kept) -> bool {
+        self.from.iter().any(|run| Arc::ptr_eq(run, &kept.run))
+    }
+
+    /// Notes that a row was taken out.
+    fn note(&mut self, place: u64) {
+        if self.taken.last() != Some(&place) {
+            self.taken.push(place);
+        }
+    }
 }
 
 impl Spilled {
@@ -107,7 +132,7 @@ impl Spilled {
             has_ends,
             now: Timestamp::MIN,
             saved: None,
-            filter_bytes: 0,
+            memory: 0,
             runs,
             merging: None,
             merges_from: None,
@@ -125,10 +150,11 @@ impl Spilled {
         self.runs.iter().map(Kept::rows).sum()
     }
 
-    /// Memory for finding them, in bytes.
+    /// Memory for finding them, in bytes; with that of a merge, and with room for a [snapshot](Self::snapshot).
     pub fn bytes(&self) -> usize {
-        let taken = self.merging.as_ref().map_or(0, |merging| merging.taken.capacity() * size_of::<u64>());
-        taken + self.runs.iter().map(|kept| kept.run.bytes() + kept.gone.bytes()).sum::<usize>()
+        let of_merging = |merging: &Merging| merging.bytes + merging.taken.capacity() * size_of::<u64>();
+        let of_runs = self.runs.iter().map(|kept| kept.run.bytes() + 2 * kept.gone.bytes());
+        self.merging.as_ref().map_or(0, of_merging) + of_runs.sum::<usize>()
     }
 
     /// Their files, in bytes.
@@ -148,7 +174,7 @@ impl Spilled {
         turn: u32,
         write: impl FnOnce(&mut Rows<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        self.filter_bytes = memory / FILTER_PART;
+        self.memory = memory;
         let run = self.writer(rows, self.rows() + rows).map_err(|error| self.failed(&error))?;
         let mut rows = Rows { run, directory: &self.directory };
         write(&mut rows)?;
@@ -160,16 +186,17 @@ impl Spilled {
 
     /// For a run of so many rows, of `all` that there are with it. Its filter has their part of the memory for filters; a small one costs little, and has more.
     fn writer(&self, rows: u64, all: u64) -> io::Result<RunWriter> {
-        let part = (self.filter_bytes as f64 * rows as f64 / all.max(1) as f64) as usize;
-        let bytes = Filter::bytes_for(rows).min(part.max(self.filter_bytes / MOST_RUNS));
-        RunWriter::new(&self.directory, bytes, self.has_ends)
+        let for_filters = self.memory / FILTER_PART;
+        let part = (for_filters as f64 * rows as f64 / all.max(1) as f64) as usize;
+        let bytes = Filter::bytes_for(rows).min(part.max(for_filters / MOST_RUNS));
+        RunWriter::new(&self.directory, bytes, block_bytes(self.memory, self.disk_bytes()), self.has_ends)
     }
 
     /// Keeps another run, and makes room for its filter where that costs least.
     fn keep(&mut self, run: Kept) {
         self.runs.extend((run.rows() > 0).then_some(run));
         let runs = || self.runs.iter().map(|kept| &kept.run);
-        while runs().map(|run| run.filter().bytes()).sum::<usize>() > self.filter_bytes {
+        while runs().map(|run| run.filter().bytes()).sum::<usize>() > self.memory / FILTER_PART {
             let costs = runs().map(|run| (run.filter().cost_of_folding(run.rows()), run));
             let Some((_, run)) = costs.min_by(|one, other| one.0.total_cmp(&other.0)) else { return };
             run.filter().fold();
@@ -188,11 +215,13 @@ impl Spilled {
     /// The same, with the place of each row.
     fn take_placed(&mut self, places: &[u64], mut each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
         let Self { runs, merging, buffer, .. } = self;
-        let mut take = |place: u64, row: &[u8]| {
-            merging.iter_mut().for_each(|merging| merging.taken.push(place));
-            each(place, row);
-        };
-        let taken = runs.iter_mut().try_for_each(|kept| kept.take(places, buffer, &mut take));
+        let taken = runs.iter_mut().try_for_each(|kept| {
+            let mut merging = merging.as_mut().filter(|merging| merging.has(kept));
+            kept.take(places, buffer, |place, row| {
+                merging.iter_mut().for_each(|merging| merging.note(place));
+                each(place, row);
+            })
+        });
         self.taken(taken)
     }
 
@@ -205,11 +234,13 @@ impl Spilled {
         let near = self.runs.iter().filter_map(|kept| kept.place_behind(BLOCKS_AT_ONCE)).min();
         let until = near.map_or(end, |near| near.min(end));
         let Self { runs, merging, buffer, .. } = self;
-        let mut take = |place: u64, row: &[u8]| {
-            merging.iter_mut().for_each(|merging| merging.taken.push(place));
-            each(row);
-        };
-        let taken = runs.iter_mut().try_for_each(|kept| kept.take_before(until, buffer, &mut take));
+        let taken = runs.iter_mut().try_for_each(|kept| {
+            let mut merging = merging.as_mut().filter(|merging| merging.has(kept));
+            kept.take_before(until, buffer, |place, row| {
+                merging.iter_mut().for_each(|merging| merging.note(place));
+                each(row);
+            })
+        });
         self.taken(taken)?;
         Ok(until == end)
     }
@@ -311,34 +342,37 @@ impl Spilled {
         };
         let Some(runs) = worth(new).or_else(|| worth(saved)) else { return Ok(()) };
         let (rows, turn) = (runs.iter().map(Kept::rows).sum(), runs.iter().map(|kept| kept.turn).max());
-        let (writer, is_given_up) = (self.writer(rows, self.rows())?, Arc::new(AtomicBool::new(false)));
+        let (mut writer, is_given_up) = (self.writer(rows, self.rows())?, Arc::new(AtomicBool::new(false)));
+        let bytes = writer.reserve(runs.iter().map(|kept| kept.run.file_bytes()).sum())
+            + runs.iter().map(|kept| kept.gone.bytes()).sum::<usize>();
         let (from, given_up) = (runs.iter().map(|kept| kept.run.clone()).collect(), is_given_up.clone());
         let ended = self.has_ends.then_some(self.now);
         let work = spawn(move || merged(runs, writer, (ended, turn.unwrap_or_default()), &given_up))?;
-        self.merging = Some(Merging { from, taken: Vec::new(), removed: Vec::new(), is_given_up, work });
+        self.merging =
+            Some(Merging { from, bytes, taken: Vec::new(), removed: Vec::new(), is_given_up, work });
         Ok(())
     }
 
     /// Takes over runs that have been merged; waits for that if asked.
     fn settle(&mut self, waits: bool) -> io::Result<()> {
         while let Some(merging) = self.merging.take_if(|merging| waits || merging.work.is_finished()) {
-            let Merging { from, mut taken, removed, is_given_up, work } = merging;
+            let Merging { from, mut taken, removed, is_given_up, work, .. } = merging;
             let merged =
                 work.join().map_err(|_| io::Error::other("the thread that merges has panicked"))??;
             let Some(mut merged) = merged else { return Ok(()) };
             taken.sort_unstable();
             taken.dedup();
             if taken.len() > MARKED_AT_ONCE && !waits {
-                let work = spawn(move || {
-                    merged.take(&taken, &mut Vec::new(), |_, _| ())?;
-                    Ok(Some(merged))
-                })?;
-                self.merging = Some(Merging { from, taken: Vec::new(), removed, is_given_up, work });
+                let bytes = merged.run.bytes() + merged.gone.bytes() + taken.capacity() * size_of::<u64>();
+                let work = spawn(move || mark(&mut merged, &taken).map(|()| Some(merged)))?;
+                self.merging = Some(Merging { from, bytes, taken: Vec::new(), removed, is_given_up, work });
                 return Ok(());
             }
-            merged.take(&taken, &mut self.buffer, |_, _| ())?;
+            mark(&mut merged, &taken)?;
             removed.iter().try_for_each(|places| merged.remove(places))?;
             self.runs.retain(|kept| !from.iter().any(|run| Arc::ptr_eq(run, &kept.run)));
+            // A snapshot may have them for long, and asks no filter.
+            from.iter().for_each(|run| *run.filter() = Filter::new(0));
             self.keep(merged);
         }
         Ok(())
@@ -349,6 +383,21 @@ impl Drop for Spilled {
     fn drop(&mut self) {
         self.give_up_merging();
     }
+}
+
+/// The size of blocks with which the indexes of so many bytes on disk have room in their part of `memory`.
+fn block_bytes(memory: usize, disk_bytes: u64) -> usize {
+    if memory == 0 {
+        return ORDERED_BLOCK_BYTES;
+    }
+    let blocks = (memory / INDEX_PART).max(LEAST_INDEX_BYTES) / INDEX_BYTES;
+    (disk_bytes as usize / blocks).clamp(*BLOCK_BYTES.start(), *BLOCK_BYTES.end())
+}
+
+/// Marks the rows of some places as gone, a few at a time: to look for them takes more memory than they have.
+fn mark(run: &mut Kept, places: &[u64]) -> io::Result<()> {
+    let mut buffer = Vec::new();
+    places.chunks(MARKED_AT_ONCE).try_for_each(|places| run.take(places, &mut buffer, |_, _| ()))
 }
 
 fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {

@@ -17,8 +17,8 @@ use crate::channel::lock;
 use crate::time::Timestamp;
 
 const HEAD: usize = 16;
-/// A block ends with the row by which it is at least this large.
-const BLOCK_BYTES: usize = 4 << 10;
+/// What a block takes in the index.
+pub(super) const INDEX_BYTES: usize = size_of::<(u64, u64)>();
 const WRITE_BYTES: usize = 1 << 20;
 
 /// See the module.
@@ -60,7 +60,7 @@ impl Run {
 
     /// Bytes in memory.
     pub(super) fn bytes(&self) -> usize {
-        self.blocks.capacity() * size_of::<(u64, u64)>() + self.filter().bytes()
+        self.blocks.capacity() * INDEX_BYTES + self.filter().bytes()
     }
 
     pub(super) fn filter(&self) -> MutexGuard<'_, Filter> {
@@ -235,24 +235,37 @@ pub(super) struct RunWriter {
     places: Vec<u64>,
     ends: Vec<u32>,
     rows: Vec<u8>,
+    /// A block ends with the row by which it is at least this large.
+    block_bytes: usize,
     has_ends: bool,
 }
 
 impl RunWriter {
-    /// A run in `directory` with a filter of so many bytes. `has_ends`: each row begins with the time at which it is forgotten.
-    pub(super) fn new(directory: &Path, filter_bytes: usize, has_ends: bool) -> io::Result<Self> {
+    /// A run in `directory` with a filter and blocks of so many bytes. `has_ends`: each row begins with the time at which it is forgotten.
+    pub(super) fn new(
+        directory: &Path,
+        filter_bytes: usize,
+        block_bytes: usize,
+        has_ends: bool,
+    ) -> io::Result<Self> {
         let file = tempfile::tempfile_in(directory)?;
         let filter = Mutex::new(Filter::new(filter_bytes));
         let last_end = if has_ends { Timestamp::MIN } else { Timestamp::MAX };
         let run = Run { file: file.try_clone()?, blocks: Vec::new(), end: 0, rows: 0, filter, last_end };
         let file = BufWriter::with_capacity(WRITE_BYTES, file);
-        Ok(Self { file, run, places: Vec::new(), ends: Vec::new(), rows: Vec::new(), has_ends })
+        Ok(Self { file, run, places: Vec::new(), ends: Vec::new(), rows: Vec::new(), block_bytes, has_ends })
+    }
+
+    /// Makes room in the index for a file of so many bytes. The answer is how much memory the run takes then.
+    pub(super) fn reserve(&mut self, file_bytes: u64) -> usize {
+        self.run.blocks.reserve_exact(file_bytes as usize / self.block_bytes + 1);
+        self.run.bytes()
     }
 
     /// Adds a row. Its place is not before that of the last one.
     pub(super) fn push(&mut self, place: u64, row: &[u8]) -> io::Result<()> {
         let held = self.rows.len() + self.places.len() * 12;
-        if held >= BLOCK_BYTES && self.places.last() != Some(&place) {
+        if held >= self.block_bytes && self.places.last() != Some(&place) {
             self.end_block()?;
         }
         if self.has_ends {

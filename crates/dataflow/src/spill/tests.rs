@@ -122,8 +122,14 @@ fn runs_that_cannot_be_merged_keep_their_rows() {
     both.add(1_000..2_000, "b");
     let from = both.spilled.runs.iter().map(|kept| kept.run.clone()).collect();
     let work = spawn(|| Err(io::ErrorKind::StorageFull.into())).expect("a thread");
-    both.spilled.merging =
-        Some(Merging { from, taken: Vec::new(), removed: Vec::new(), is_given_up: Arc::default(), work });
+    both.spilled.merging = Some(Merging {
+        from,
+        bytes: 0,
+        taken: Vec::new(),
+        removed: Vec::new(),
+        is_given_up: Arc::default(),
+        work,
+    });
     while both.spilled.merging.as_ref().is_some_and(|merging| !merging.work.is_finished()) {
         std::thread::yield_now();
     }
@@ -152,6 +158,49 @@ fn filters_have_a_part_of_the_memory_together() {
     }
     both.take((0..50_000).step_by(7));
     both.check();
+}
+
+#[test]
+fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merged() {
+    let mut both = Both::new(1 << 30);
+    let add =
+        |both: &mut Both, run: usize| both.add((run * 5_000..(run + 1) * 5_000).map(|key| key as i64), "a");
+    (1..MERGED).for_each(|run| add(&mut both, run));
+    let (before, snapshot) = (both.spilled.bytes(), both.spilled.snapshot(None));
+    add(&mut both, MERGED);
+    let during = both.spilled.bytes();
+    assert!(during > 2 * before, "{during} bytes, and {before} before");
+    both.spilled.settle(true).expect("there is room");
+    assert!(both.spilled.bytes() < during * 2 / 3);
+    assert!(snapshot.runs.iter().all(|kept| kept.run.filter().bytes() == 0));
+    let mut rows = 0;
+    let count = |_, _: &[u8]| {
+        rows += 1;
+        Ok(())
+    };
+    snapshot.read(count).expect("readable");
+    assert_eq!(rows, (MERGED - 1) * 5_000);
+}
+
+#[test]
+fn many_rows_that_are_taken_out_during_a_merge_stay_out() {
+    let (mut both, each) = (Both::new(1 << 30), MARKED_AT_ONCE as i64 / 4);
+    (0..MERGED as i64).for_each(|run| both.add(run * each..(run + 1) * each, "a"));
+    both.take(0..5 * each);
+    both.add(0..each, "b");
+    both.take(0..each / 2);
+    both.spilled.settle(true).expect("there is room");
+    both.check();
+}
+
+#[test]
+fn blocks_grow_so_that_indexes_keep_to_their_part() {
+    let memory = 512 << 20;
+    assert_eq!(block_bytes(memory, 0), *BLOCK_BYTES.start());
+    for disk_bytes in [1 << 30, 8 << 30, 32 << 30] {
+        assert!(disk_bytes / block_bytes(memory, disk_bytes as u64) * INDEX_BYTES <= memory / INDEX_PART);
+    }
+    assert_eq!(block_bytes(1, 1 << 40), *BLOCK_BYTES.end());
 }
 
 #[test]

@@ -129,6 +129,10 @@ impl ByKey for Rivals {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.held.rows.compact()
+    }
+
     fn is_bound(&self, id: u32) -> bool {
         self.unchecked.contains(&id)
     }

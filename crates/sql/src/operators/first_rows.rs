@@ -240,6 +240,10 @@ impl ByKey for Firsts {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
     fn is_bound(&self, id: u32) -> bool {
         matches!(self.first[id as usize], First::Waits { .. })
     }

@@ -55,6 +55,11 @@ impl Idle {
         }
     }
 
+    /// How much memory it takes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.used.capacity() * size_of::<Timestamp>()
+    }
+
     pub(crate) fn renumber(&mut self, keys: &Renumbering) {
         keys.apply(&mut self.used);
     }

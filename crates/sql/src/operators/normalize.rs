@@ -189,6 +189,10 @@ impl ByKey for LastRows {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.last);
         self.rows.keep(self.last.iter_mut()).map(drop)

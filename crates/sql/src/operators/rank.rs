@@ -384,6 +384,10 @@ impl ByKey for Ranks {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.held.rows.compact()
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.partitions);
         let partitions = self.partitions.iter_mut();

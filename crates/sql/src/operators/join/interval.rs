@@ -384,6 +384,10 @@ impl ByKey for Intervals {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.sides.iter_mut().try_for_each(|side| side.rows.compact())
+    }
+
     /// A row that came late is held until the next watermark.
     fn is_bound(&self, id: u32) -> bool {
         self.due(id) <= self.watermark

@@ -269,6 +269,10 @@ impl ByKey for Sides {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.sides.iter_mut().try_for_each(|side| side.rows.compact())
+    }
+
     fn expire(&mut self, state: usize, ids: &[u32]) {
         for id in ids {
             self.clear_key(state, *id);

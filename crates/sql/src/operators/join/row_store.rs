@@ -22,6 +22,8 @@ const SMALL_ROWS: usize = 4096;
 const SMALL_BATCHES: usize = 64;
 /// Rows of a rewritten batch.
 const MERGED_ROWS: usize = 1 << 16;
+/// Batches are rewritten until they have so many bytes together, and dropped before the next ones are.
+const REWRITTEN_BYTES: usize = 4 << 20;
 /// Name of the number that a checkpoint keeps with each row.
 const EXTRA: &str = "$associations";
 
@@ -271,12 +273,19 @@ impl RowStore {
         self.chunks[id as usize] = Some(chunk);
     }
 
+    /// Gives back the memory of rows that were removed, where they are more than a few.
+    pub(crate) fn compact(&mut self) -> OperatorResult<()> {
+        self.rewrite_all(|chunk| chunk.live * 8 < chunk.slots.len() * 7)
+    }
+
+    fn rewrite_all(&mut self, is_sparse: impl Fn(&Chunk) -> bool) -> OperatorResult<()> {
+        let sparse = (0u32..).zip(&self.chunks).filter(|(_, chunk)| chunk.as_ref().is_some_and(&is_sparse));
+        self.rewrite(&sparse.map(|(id, _)| id).collect::<Vec<_>>())
+    }
+
     fn tidy(&mut self) -> OperatorResult<()> {
         if self.rows > 2 * self.live + MERGED_ROWS {
-            let sparse = |chunk: &Chunk| chunk.live * 2 <= chunk.slots.len();
-            let ids = (0u32..).zip(&self.chunks).filter(|(_, c)| c.as_ref().is_some_and(sparse));
-            let ids = ids.map(|(id, _)| id).collect::<Vec<_>>();
-            self.rewrite(&ids)?;
+            self.rewrite_all(|chunk| chunk.live * 2 <= chunk.slots.len())?;
         }
         if self.small.len() >= SMALL_BATCHES {
             let mut ids = std::mem::take(&mut self.small);
@@ -290,10 +299,22 @@ impl RowStore {
     }
 
     fn rewrite(&mut self, ids: &[u32]) -> OperatorResult<()> {
-        let mut old = Vec::with_capacity(ids.len());
+        let (mut old, mut rows, mut bytes) = (Vec::new(), 0, 0);
         for id in ids {
-            old.extend(self.take_chunk(*id));
+            let Some(chunk) = self.take_chunk(*id) else { continue };
+            (rows, bytes) = (rows + chunk.live, bytes + chunk.bytes);
+            old.push(chunk);
+            // A small batch would be merged again.
+            if bytes >= REWRITTEN_BYTES && rows >= SMALL_ROWS {
+                self.merge(&std::mem::take(&mut old))?;
+                (rows, bytes) = (0, 0);
+            }
         }
+        self.merge(&old)
+    }
+
+    /// Keeps the live rows of chunks that were taken out.
+    fn merge(&mut self, old: &[Chunk]) -> OperatorResult<()> {
         let mut live = Vec::new();
         for (source, chunk) in old.iter().enumerate() {
             let rows = chunk.slots.iter().enumerate().filter(|(_, slot)| **slot != NO_ROW);
@@ -395,5 +416,28 @@ mod tests {
             assert_eq!(column.value(row), *value);
         }
         assert!(column.is_null(live.len()));
+    }
+
+    #[test]
+    fn rows_that_were_removed_give_their_memory_back() {
+        let schema = Arc::new(Schema::new(vec![ArrowField::new("v", ArrowType::Int64, true)]));
+        let (mut store, mut slots) = (RowStore::new(&schema), Vec::new());
+        let (rows, batches) = (1 << 16, 20);
+        for batch in 0..batches {
+            let values = Int64Array::from_iter_values(batch * rows..(batch + 1) * rows);
+            slots.extend(
+                store.add(RecordBatch::try_new(schema.clone(), vec![Arc::new(values)]).unwrap()).unwrap(),
+            );
+        }
+        let before = store.bytes;
+        assert!(before > 2 * REWRITTEN_BYTES);
+        slots.iter().step_by(2).for_each(|slot| store.remove(*slot));
+        store.compact().unwrap();
+        assert!(store.bytes <= before * 9 / 16, "{} of {before} bytes", store.bytes);
+        let stay: Vec<u32> = slots.into_iter().skip(1).step_by(2).collect();
+        let column = store.column(0, &stay).unwrap();
+        assert!(
+            column.as_primitive::<Int64Type>().values().iter().copied().eq((1..batches * rows).step_by(2))
+        );
     }
 }

@@ -377,6 +377,11 @@ impl ByKey for Temporal {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.left.compact()?;
+        self.versions.rows.compact()
+    }
+
     fn is_bound(&self, id: u32) -> bool {
         !self.added.is_empty() || self.timers[id as usize].is_some()
     }

@@ -9,8 +9,10 @@ use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::batch::Rows as _;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::notice;
+use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::wide::Room;
 use streamkeeper_dataflow::spill::{RowBytes, Spilled, place};
@@ -29,10 +31,16 @@ const PAUSE: Duration = Duration::from_secs(60);
 const REST: u32 = 8;
 
 /// Rows that come back are given to the operator when they are this large together.
-const FETCHED_BYTES: usize = 16 << 20;
+const FETCHED_BYTES: usize = 4 << 20;
 
 /// Rows are turned into columns in pieces of about this size.
-const PIECE_BYTES: usize = 16 << 20;
+const PIECE_BYTES: usize = 4 << 20;
+
+/// A checkpoint's copy of what is in memory is taken to be at least this part of it: the rest finds the rows.
+const LEAST_COPIED: f64 = 0.5;
+
+/// Keys that were not used since the last checkpoint are put away by themselves if they are one in so many: the next one leaves their file out.
+const UNCHANGED_PART: usize = 8;
 
 pub(super) struct Cold {
     share: MemoryShare,
@@ -40,6 +48,8 @@ pub(super) struct Cold {
     due: Due,
     format: Arc<Format>,
     max_parallelism: u16,
+    /// What part of the memory of the state its rows have, by those that were put away last.
+    copied: f64,
     /// No keys are put away before: the disk may have room again by then, or more keys may be free to go.
     rests_until: Option<Instant>,
 }
@@ -108,6 +118,7 @@ impl Cold {
             share,
             format: Arc::new(Format { states, has_ends }),
             max_parallelism,
+            copied: LEAST_COPIED,
             rests_until: None,
         })
     }
@@ -211,7 +222,7 @@ impl Cold {
         used: &mut Used,
         more: usize,
     ) -> OperatorResult<()> {
-        let before = self.needs(state, more);
+        let before = self.needs(state, used, more);
         let is_too_large = self.share.is_too_large(before);
         let memory = self.share.memory();
         used.is_tight = memory.used() > memory.limit() / 4;
@@ -237,7 +248,8 @@ impl Cold {
                 if is_first {
                     tell_of_disk(self.share.memory());
                 }
-                self.shrink(state, states, used, more)? || self.needs(state, more) <= before / 8 * 7
+                state.compact()?;
+                self.shrink(state, states, used, more)? || self.needs(state, used, more) <= before / 8 * 7
             }
             put_away => put_away?,
         };
@@ -264,12 +276,17 @@ impl Cold {
         if first.is_empty() {
             return Ok(false);
         }
-        self.put_away(state, states, used, &first)?;
-        // They are here still.
-        used.note_gone(state.table_mut())?;
-        state.table_mut().remember_gone(false);
-        state.forget(&first);
-        state.table_mut().remember_gone(used.turn > 0);
+        let (kept, bytes) = (state.rows_kept(), state.bytes(0));
+        for ids in by_change(first, used) {
+            let row_bytes = self.put_away(state, states, used, &ids)?;
+            self.copied = (row_bytes * kept as f64 / bytes.max(1) as f64).clamp(LEAST_COPIED, 1.0);
+            // They are here still.
+            used.note_gone(state.table_mut())?;
+            state.table_mut().remember_gone(false);
+            state.forget(&ids);
+            state.table_mut().remember_gone(used.turn > 0);
+        }
+        state.table_mut().compact();
         Ok(true)
     }
 
@@ -281,7 +298,9 @@ impl Cold {
         used: &mut Used,
         more: usize,
     ) -> OperatorResult<bool> {
-        if !self.share.is_too_large(self.needs(state, more)) {
+        // Else ever fewer keys would have room beside tables that are mostly empty.
+        let is_sparse = state.table().len() < state.table().capacity() / 3;
+        if !self.share.is_too_large(self.needs(state, used, more)) && !is_sparse {
             return Ok(true);
         }
         used.note_gone(state.table_mut())?;
@@ -295,21 +314,23 @@ impl Cold {
             used.renumber(&keys);
             state.renumber(&keys)?;
         }
-        Ok(!self.share.is_too_large(self.needs(state, more)))
+        Ok(!self.share.is_too_large(self.needs(state, used, more)))
     }
 
     /// With room for the copy that a checkpoint takes of what is in memory.
-    fn needs(&self, state: &impl ByKey, more: usize) -> usize {
-        state.bytes(more) + state.bytes(0) / 2 + self.spilled.bytes() + self.due.bytes()
+    fn needs(&self, state: &impl ByKey, used: &Used, more: usize) -> usize {
+        let copy = (state.bytes(0) as f64 * self.copied) as usize;
+        state.bytes(more) + copy + used.bytes() + self.spilled.bytes() + self.due.bytes()
     }
 
+    /// Writes the rows of some keys. The answer is how many bytes one of them has in columns, on average.
     fn put_away(
         &mut self,
         state: &impl ByKey,
         states: &[Declared],
         used: &Used,
         ids: &[u32],
-    ) -> OperatorResult<()> {
+    ) -> OperatorResult<f64> {
         let (mut places, mut hashes) = (Vec::with_capacity(ids.len()), Vec::new());
         for ids in ids.chunks(PIECE) {
             hash_columns(&state.table().key_columns(ids)?, ids.len(), &mut hashes)?;
@@ -318,15 +339,18 @@ impl Cold {
             );
         }
         places.sort_unstable();
-        self.due.add(places.iter().map(|(place, id)| (state.due(*id), *place)).collect())?;
+        self.due.add(places.iter().map(|(place, id)| (state.due(*id), *place)))?;
         let format = &self.format;
         let rows = places.len() as u64 * state.rows_kept() as u64 / state.table().len().max(1) as u64;
-        self.spilled.add(self.share.part(), rows, used.turn, |out| {
+        let turn = ids.iter().map(|id| used.turn_of(*id)).max().unwrap_or(used.turn);
+        let (mut rows_seen, mut bytes_seen) = (0, 0);
+        self.spilled.add(self.share.part(), rows, turn, |out| {
             let mut bytes = Vec::new();
             for places in places.chunks(keys_at_once(state)) {
                 let ids: Vec<u32> = places.iter().map(|(_, id)| *id).collect();
                 let of_state = |(at, declared)| {
                     let (rows, owners) = rows_of(state, at, declared, &ids)?;
+                    (rows_seen, bytes_seen) = (rows_seen + owners.len(), bytes_seen + rows.num_bytes());
                     OperatorResult::Ok((format.states[at].1.convert_columns(rows.columns())?, owners))
                 };
                 let rows = states.iter().enumerate().map(of_state).collect::<OperatorResult<Vec<_>>>()?;
@@ -343,7 +367,8 @@ impl Cold {
                 }
             }
             Ok(())
-        })
+        })?;
+        Ok(bytes_seen as f64 / rows_seen.max(1) as f64)
     }
 
     /// Keeps the keys of some key groups.
@@ -424,6 +449,17 @@ pub(crate) fn tell_of_disk(memory: &StateMemory) {
     ));
 }
 
+/// Keys that are put away together: those that were not used since the last checkpoint, and the others.
+fn by_change(mut ids: Vec<u32>, used: &Used) -> impl Iterator<Item = Vec<u32>> + use<> {
+    let is_unchanged = |id: &u32| used.turn_of(*id) < used.turn;
+    let mut unchanged = Vec::new();
+    if ids.iter().filter(|id| is_unchanged(id)).count() >= ids.len() / UNCHANGED_PART {
+        unchanged.extend(ids.extract_if(.., |id| is_unchanged(id)));
+    }
+    ids.shrink_to_fit();
+    [unchanged, ids].into_iter().filter(|ids| !ids.is_empty())
+}
+
 /// [`ByKey::wide_keys`] in their order, each once.
 pub(super) fn wide_keys(state: &impl ByKey) -> Vec<u32> {
     let mut keys = state.wide_keys();
@@ -482,5 +518,6 @@ fn rebuild(state: &mut impl ByKey, states: &[Declared], used: &mut Used) -> Oper
     state.clear()?;
     state.table_mut().remember_gone(used.turn > 0);
     stays.into_iter().try_for_each(|rows| come_back(state, states, used, rows))?;
+    used.renumber(&Renumbering::new(std::iter::repeat_n(true, state.table().capacity())));
     state.settle()
 }

@@ -27,8 +27,8 @@ impl Due {
     }
 
     /// Notes times and places; of keys with [`Timestamp::MAX`] nothing is ever due.
-    pub(super) fn add(&mut self, mut all: Vec<(Timestamp, u64)>) -> OperatorResult<()> {
-        all.retain(|(time, _)| *time < Timestamp::MAX);
+    pub(super) fn add(&mut self, all: impl Iterator<Item = (Timestamp, u64)>) -> OperatorResult<()> {
+        let mut all: Vec<_> = all.filter(|(time, _)| *time < Timestamp::MAX).collect();
         if all.is_empty() {
             return Ok(());
         }

@@ -134,6 +134,14 @@ pub trait ByKey {
     /// Forgets keys.
     fn forget(&mut self, ids: &[u32]);
 
+    /// Gives back the memory that rows of forgotten keys still take.
+    ///
+    /// # Errors
+    /// When a row cannot be moved.
+    fn compact(&mut self) -> OperatorResult<()> {
+        Ok(())
+    }
+
     /// The time to live of what a state has of these keys has passed.
     fn expire(&mut self, state: usize, ids: &[u32]) {
         let _ = state;

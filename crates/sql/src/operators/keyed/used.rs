@@ -80,9 +80,20 @@ impl Used {
         }
     }
 
+    /// How much memory it takes.
+    pub(super) fn bytes(&self) -> usize {
+        let idle: usize = self.idle.iter().map(Idle::bytes).sum();
+        idle + self.heat.capacity() + self.turns.capacity() * size_of::<u32>()
+    }
+
+    /// The last turn in which a key was used.
+    pub(super) fn turn_of(&self, id: u32) -> u32 {
+        self.turns.get(id as usize).copied().unwrap_or_default()
+    }
+
     /// Whether a key was used behind a turn.
     pub(super) fn is_since(&self, turn: u32, id: u32) -> bool {
-        self.turns.get(id as usize).copied().unwrap_or_default() > turn
+        self.turn_of(id) > turn
     }
 
     /// Takes over which keys have been removed from the table, before that is made anew or a checkpoint is taken.
@@ -108,10 +119,9 @@ impl Used {
 
     /// What is known of a key, for [`Used::come_back`].
     pub(super) fn mark(&self, state: usize, id: u32) -> Mark {
-        let turn = self.turns.get(id as usize).copied().unwrap_or_default();
         Mark {
             end: self.end_of(state, id),
-            turn,
+            turn: self.turn_of(id),
             heat: self.heat.get(id as usize).copied().unwrap_or_default(),
         }
     }

@@ -108,6 +108,17 @@ impl ByteKeys {
         }
     }
 
+    /// As [`GroupTable::compact`](super::GroupTable::compact).
+    pub(super) fn compact(&mut self) {
+        let entries: Vec<_> = self.table.drain().collect();
+        for entry in entries {
+            self.table.insert_unique(entry.0, entry, |(hash, _)| *hash);
+        }
+        if self.holes > self.buffer.len() / 4 {
+            self.rewrite();
+        }
+    }
+
     /// Keeps the strings of ids that stay, under their new ids.
     pub(super) fn renumber(&mut self, ids: &Renumbering) {
         self.table.retain(|(_, id)| ids.get(*id).map(|new| *id = new).is_some());

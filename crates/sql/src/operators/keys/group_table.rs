@@ -414,6 +414,16 @@ impl GroupTable {
         self.free.push(id);
     }
 
+    /// Lets other keys have the room of those that were removed. A hash table that was full only marks their places, and would grow for the next keys.
+    pub(crate) fn compact(&mut self) {
+        match &mut self.store {
+            Store::Unit { .. } => {}
+            Store::One { map, .. } => refill(map),
+            Store::Two { map, .. } => refill(map),
+            Store::Bytes { bytes, .. } | Store::Rows { bytes, .. } => bytes.compact(),
+        }
+    }
+
     /// Keeps the keys of some key groups, numbered anew in their order.
     ///
     /// # Errors
@@ -536,6 +546,11 @@ fn either<T>(at: usize, (left, right): (T, T)) -> T {
 }
 
 /// Keeps the keys whose ids stay.
+fn refill<K: Eq + Hash>(map: &mut HashMap<K, u32, RandomState>) {
+    let entries: Vec<_> = map.drain().collect();
+    map.extend(entries);
+}
+
 fn renumber<K: Eq + Hash>(map: &mut HashMap<K, u32, RandomState>, ids: &Renumbering) {
     map.retain(|_, id| ids.get(*id).map(|new| *id = new).is_some());
     if map.len() < map.capacity() / 2 {
@@ -582,6 +597,27 @@ mod tests {
                 assert_eq!((table.len(), table.capacity()), (3, before));
                 assert_eq!(table.key_columns(&ids[..3]).unwrap(), first);
             }
+        }
+    }
+
+    #[test]
+    fn new_keys_have_the_room_of_those_that_were_removed() {
+        // As many as fill a hash table.
+        let full = 7 << 10;
+        for data_type in [ArrowType::Int64, ArrowType::Utf8] {
+            let keys = |range: std::ops::Range<i64>| {
+                [arrow::compute::cast(&arrow::array::Int64Array::from_iter_values(range), &data_type)
+                    .unwrap()]
+            };
+            let mut table = GroupTable::new(std::slice::from_ref(&data_type)).unwrap();
+            let (mut ids, mut found, half) = (Vec::new(), Vec::new(), full as usize / 2);
+            table.intern(&keys(0..full), 2 * half, &mut ids).unwrap();
+            ids[..half].iter().for_each(|id| table.remove(*id));
+            let before = table.bytes(0);
+            table.compact();
+            assert!(table.bytes(half) < before * 5 / 4, "{data_type}: {} after {before}", table.bytes(half));
+            table.lookup(&keys(0..full), 2 * half, &mut found).unwrap();
+            assert!(found[..half].iter().all(|id| *id == NO_GROUP) && found[half..] == ids[half..]);
         }
     }
 

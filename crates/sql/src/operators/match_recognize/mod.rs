@@ -493,6 +493,10 @@ impl ByKey for Partitions {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
     fn is_bound(&self, id: u32) -> bool {
         !self.added.0.is_empty() || !self.added.1.is_empty() || self.partitions[id as usize].waiting > 0
     }

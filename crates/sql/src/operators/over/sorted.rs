@@ -355,6 +355,10 @@ impl ByKey for Partitions {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.held.rows.compact()
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.aggregates.grow(self.sorted.len());
         self.aggregates.renumber(keys)?;

@@ -494,6 +494,10 @@ impl ByKey for Frames {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.rows.compact()
+    }
+
     /// By processing time nobody wakes what is to be forgotten.
     fn is_bound(&self, id: u32) -> bool {
         self.stamps || !self.added.is_empty() || self.waits[id as usize] > 0
