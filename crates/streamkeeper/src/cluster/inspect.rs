@@ -23,7 +23,7 @@ pub(crate) struct InspectArgs {
     /// The directory of a savepoint, a `chk-N` directory, or a checkpoint directory (its latest).
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Print JSON.
+    /// Print JSON, which also has the parts of each state.
     #[arg(long)]
     json: bool,
     /// Print the rows of an operator's state as CSV, or with --json an object a line. OPERATOR is its id or the beginning of it, or a part of
@@ -48,6 +48,12 @@ impl State {
     /// `None`: they were not counted, as in checkpoints of earlier versions.
     fn rows(&self) -> Option<u64> {
         self.parts.iter().map(|(_, rows, _)| *rows).sum()
+    }
+
+    /// The first and the last; `None`: it is not kept by key.
+    fn key_groups(&self) -> Option<(u16, u16)> {
+        let groups = self.parts.iter().map(|(groups, ..)| *groups).filter(|_| self.kind == "keyed");
+        groups.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
     }
 
     fn bytes(&self) -> u64 {
@@ -136,13 +142,9 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), State>) -> S
     let number = |rows: Option<u64>| rows.map_or_else(|| "-".to_owned(), |rows| rows.to_string());
     let mut lines = Vec::new();
     for ((uid, name), state) in states {
-        for (groups, rows, bytes) in &state.parts {
-            let groups =
-                if state.kind == "keyed" { format!("{}-{}", groups.0, groups.1) } else { "-".into() };
-            let row =
-                [uid.clone(), name.clone(), state.kind.clone(), groups, number(*rows), bytes.to_string()];
-            lines.push(row.to_vec());
-        }
+        let groups = state.key_groups().map_or_else(|| "-".into(), |(first, last)| format!("{first}-{last}"));
+        let (rows, bytes) = (number(state.rows()), state.bytes().to_string());
+        lines.push(vec![uid.clone(), name.clone(), state.kind.clone(), groups, rows, bytes]);
     }
     text.push_str(&table(&columns, &lines));
     if manifest.states.iter().any(|entry| entry.layer > 0) {

@@ -55,6 +55,7 @@ fn a_savepoint_shows_its_rows_and_a_log_the_epoch_of_its_tasks() {
         }
     });
     assert!(shown.contains("  9 rows, "), "{shown}");
+    assert_eq!(shown.matches(" accState |").count(), 1, "the parts of both subtasks are summed: {shown}");
     let taken = cluster.client(&["savepoint", job, "kept"]);
     let taken = String::from_utf8_lossy(&taken.stdout).into_owned();
     let path = taken.split("Path: ").nth(1).expect("a savepoint").trim();
