@@ -74,13 +74,14 @@ def main() -> None:
     parser.add_argument("--memory", default="128m", help="for state, in each engine")
     parser.add_argument("--heap", default="2g", help="of Flink's Java, which has RocksDB's memory beside")
     parser.add_argument("--directory", help="for state and checkpoints [default: that for temporary files]")
+    parser.add_argument("--alone", action="store_true", help="only Streamkeeper with state on disk")
     args = parser.parse_args()
     home = os.environ.get("FLINK_HOME")
     engines = [("Streamkeeper", None, "rocksdb"), ("in memory", None, "hashmap"), *([("Flink", home, "rocksdb")] if home else [])]
     print(f"{'query':<8}{'engine':<14}{'wall s':>8}{'CPU s':>8}{'peak MiB':>10}{'CPU us a row':>14}")
     for query in args.queries.split(","):
         rows = args.keys * 2 if query == "join" else args.keys * 3 // 2
-        for name, flink, backend in engines:
+        for name, flink, backend in engines[:1] if args.alone else engines:
             used = run(args, query, flink, backend)
             peak, each = used["peak_bytes"] / (1 << 20), used["cpu_s"] / rows * 1e6
             print(f"{query:<8}{name:<14}{used['wall_s']:>8.1f}{used['cpu_s']:>8.1f}{peak:>10.0f}{each:>14.2f}", flush=True)

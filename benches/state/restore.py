@@ -10,15 +10,12 @@ from __future__ import annotations
 
 import argparse
 import os
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
-from engines import command
+from engines import command, latest, until
 
 SCRIPT = """
 SET 'parallelism.default' = '1';
@@ -37,30 +34,6 @@ INSERT INTO told SELECT k, t FROM (
   SELECT k, LAST_VALUE(t) AS t FROM (SELECT k, IF(k = {keys}, 'full', t) AS t FROM texts UNION ALL SELECT 0, t FROM ticks) GROUP BY k
 ) WHERE CHAR_LENGTH(t) < 10;
 """
-
-
-@contextmanager
-def until(word: str, arguments: list[str], directory: Path) -> Iterator[None]:
-    """A job has printed a row with this word, and is killed afterwards."""
-    output, errors = directory / "output", directory / "errors"
-    with output.open("w") as out, errors.open("w") as err:
-        process = subprocess.Popen(arguments, stdout=out, stderr=err)
-    try:
-        while word not in output.read_text():
-            if process.poll() is not None:
-                sys.exit(errors.read_text()[-3000:])
-            time.sleep(0.05)
-        yield
-    finally:
-        process.kill()
-        process.wait()
-        subprocess.run(["find", directory / "local", "-mindepth", "1", "-delete"], check=True)
-
-
-def latest(directory: Path) -> tuple[int, Path]:
-    """The number of the last complete checkpoint, and its directory."""
-    found = [(int(path.parent.name[4:]), path.parent) for path in directory.glob("checkpoints/*/chk-*/_metadata")]
-    return max(found, default=(0, directory))
 
 
 def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> tuple[int, float]:
