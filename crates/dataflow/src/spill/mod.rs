@@ -91,6 +91,8 @@ pub struct Spilled {
     /// Of which parts are for filters and indexes.
     memory: usize,
     runs: Vec<Kept>,
+    /// About how much memory a merge will take that is due, and has not begun.
+    planned: Option<usize>,
     merging: Option<Merging>,
     merges_from: Option<Instant>,
     buffer: Vec<u8>,
@@ -134,6 +136,7 @@ impl Spilled {
             saved: None,
             memory: 0,
             runs,
+            planned: None,
             merging: None,
             merges_from: None,
             buffer,
@@ -150,11 +153,11 @@ impl Spilled {
         self.runs.iter().map(Kept::rows).sum()
     }
 
-    /// Memory for finding them, in bytes; with that of a merge, and with room for a [snapshot](Self::snapshot).
+    /// Memory for finding them, in bytes; with that of a merge that runs or is due, and with room for a [snapshot](Self::snapshot).
     pub fn bytes(&self) -> usize {
         let of_merging = |merging: &Merging| merging.bytes + merging.taken.capacity() * size_of::<u64>();
         let of_runs = self.runs.iter().map(|kept| kept.run.bytes() + 2 * kept.gone.bytes());
-        self.merging.as_ref().map_or(0, of_merging) + of_runs.sum::<usize>()
+        self.planned.unwrap_or(0) + self.merging.as_ref().map_or(0, of_merging) + of_runs.sum::<usize>()
     }
 
     /// Their files, in bytes.
@@ -174,13 +177,32 @@ impl Spilled {
         turn: u32,
         write: impl FnOnce(&mut Rows<'_>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
+        self.add_unmerged(memory, rows, turn, write)?;
+        self.merge();
+        Ok(())
+    }
+
+    /// The same for who makes room for a merge first: [`Spilled::bytes`] tells how much, and [`Spilled::merge`] begins it.
+    ///
+    /// # Errors
+    /// As [`Spilled::add`].
+    pub fn add_unmerged(
+        &mut self,
+        memory: usize,
+        rows: u64,
+        turn: u32,
+        write: impl FnOnce(&mut Rows<'_>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
         self.memory = memory;
         let run = self.writer(rows, self.rows() + rows).map_err(|error| self.failed(&error))?;
         let mut rows = Rows { run, directory: &self.directory };
         write(&mut rows)?;
         let run = rows.run.finish().map_err(|error| self.failed(&error))?;
         self.keep(Kept::new(run, turn));
-        self.merge();
+        let settled = self.settle(self.runs.len() >= MOST_RUNS);
+        self.merge_later_if(settled);
+        self.planned =
+            self.due_runs().map(|runs| runs.iter().map(|kept| kept.run.bytes() + kept.gone.bytes()).sum());
         Ok(())
     }
 
@@ -312,10 +334,12 @@ impl Spilled {
         }
     }
 
-    /// Begins to merge runs if there are many, and takes over what is merged.
-    fn merge(&mut self) {
-        let merged = self.settle(self.runs.len() >= MOST_RUNS).and_then(|()| self.begin_merging());
-        self.merge_later_if(merged);
+    /// Begins to merge runs, if there were many when the last one was added.
+    pub fn merge(&mut self) {
+        if self.planned.take().is_some() {
+            let begun = self.begin_merging();
+            self.merge_later_if(begun);
+        }
     }
 
     /// Runs that cannot be merged are there still, and have all rows.
@@ -329,18 +353,22 @@ impl Spilled {
         }
     }
 
-    fn begin_merging(&mut self) -> io::Result<()> {
+    /// The runs that are to be merged now.
+    fn due_runs(&mut self) -> Option<&[Kept]> {
         if self.merging.is_some() || self.merges_from.is_some_and(|from| Instant::now() < from) {
-            return Ok(());
+            return None;
         }
         let is_new = |kept: &Kept| self.saved.is_some_and(|saved| kept.turn > saved);
         self.runs.sort_by_key(|kept| (is_new(kept), kept.rows()));
         let (saved, new) = self.runs.split_at(self.runs.partition_point(|kept| !is_new(kept)));
-        let worth = |runs: &[Kept]| {
+        [new, saved].into_iter().find_map(|runs| {
             let sizes: Vec<u64> = runs.iter().map(Kept::rows).collect();
-            worth_merging(&sizes).map(|chosen| runs[chosen].to_vec())
-        };
-        let Some(runs) = worth(new).or_else(|| worth(saved)) else { return Ok(()) };
+            worth_merging(&sizes).map(|chosen| &runs[chosen])
+        })
+    }
+
+    fn begin_merging(&mut self) -> io::Result<()> {
+        let Some(runs) = self.due_runs().map(<[Kept]>::to_vec) else { return Ok(()) };
         let (rows, turn) = (runs.iter().map(Kept::rows).sum(), runs.iter().map(|kept| kept.turn).max());
         let (mut writer, is_given_up) = (self.writer(rows, self.rows())?, Arc::new(AtomicBool::new(false)));
         let bytes = writer.reserve(runs.iter().map(|kept| kept.run.file_bytes()).sum())

@@ -183,6 +183,20 @@ fn a_merge_counts_while_it_lasts_and_a_snapshot_keeps_no_filter_of_what_was_merg
 }
 
 #[test]
+fn a_merge_counts_before_it_begins() {
+    let mut spilled = Spilled::new(&std::env::temp_dir(), false);
+    let mut bytes = Vec::new();
+    for run in 0..MERGED as u64 {
+        let write = |out: &mut Rows<'_>| (0..5_000).try_for_each(|row| out.push(row << 8 | run, b"a"));
+        spilled.add_unmerged(1 << 30, 5_000, 0, write).expect("there is room");
+        bytes.push(spilled.bytes());
+    }
+    assert!(spilled.merging.is_none() && bytes[MERGED - 1] > 2 * bytes[MERGED - 2], "{bytes:?}");
+    spilled.merge();
+    assert!(spilled.merging.is_some() && spilled.bytes() < bytes[MERGED - 1] * 9 / 8);
+}
+
+#[test]
 fn many_rows_that_are_taken_out_during_a_merge_stay_out() {
     let (mut both, each) = (Both::new(1 << 30), MARKED_AT_ONCE as i64 / 4);
     (0..MERGED as i64).for_each(|run| both.add(run * each..(run + 1) * each, "a"));

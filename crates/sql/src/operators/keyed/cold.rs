@@ -222,8 +222,7 @@ impl Cold {
         used: &mut Used,
         more: usize,
     ) -> OperatorResult<()> {
-        let before = self.needs(state, used, more);
-        let is_too_large = self.share.is_too_large(before);
+        let is_too_large = self.share.is_too_large(self.needs(state, used, more));
         let memory = self.share.memory();
         used.is_tight = memory.used() > memory.limit() / 4;
         // Most of it may be what finds those that were put away.
@@ -232,6 +231,8 @@ impl Cold {
         if !is_too_large || is_little() || rests() {
             return Ok(());
         }
+        // Without what finds the keys on disk: that grows by a merge, however many keys have gone.
+        let before = state.bytes(more);
         let (begun, is_first) = (Instant::now(), self.is_empty() && state.wide_keys().is_empty());
         let put_away = match state.split(&Room { directory: memory.directory(), bytes: self.share.part() }) {
             Ok(false) => self.put_keys_away(state, states, used, more),
@@ -249,7 +250,9 @@ impl Cold {
                     tell_of_disk(self.share.memory());
                 }
                 state.compact()?;
-                self.shrink(state, states, used, more)? || self.needs(state, used, more) <= before / 8 * 7
+                let has_room = self.shrink(state, states, used, more)?;
+                self.spilled.merge();
+                has_room || state.bytes(more) <= before / 8 * 7
             }
             put_away => put_away?,
         };
@@ -344,7 +347,7 @@ impl Cold {
         let rows = places.len() as u64 * state.rows_kept() as u64 / state.table().len().max(1) as u64;
         let turn = ids.iter().map(|id| used.turn_of(*id)).max().unwrap_or(used.turn);
         let (mut rows_seen, mut bytes_seen) = (0, 0);
-        self.spilled.add(self.share.part(), rows, turn, |out| {
+        self.spilled.add_unmerged(self.share.part(), rows, turn, |out| {
             let mut bytes = Vec::new();
             for places in places.chunks(keys_at_once(state)) {
                 let ids: Vec<u32> = places.iter().map(|(_, id)| *id).collect();
