@@ -64,6 +64,7 @@ pub type MakePlanner<'a> = &'a dyn Fn(&Config, bool) -> Arc<dyn Planner>;
 
 /// A process of a cluster. It goes on until it is stopped.
 pub struct ClusterProcess {
+    config: Config,
     announcement: String,
     job_manager: Option<(JobManager, RestServer)>,
     worker: Option<Worker>,
@@ -93,7 +94,14 @@ impl ClusterProcess {
         let (job_manager, rest) = start_job_manager(config, None, None, &logs, warning, planner)?;
         let announcement = format!("jobmanager {}; REST API on {}", job_manager.handle().id(), rest.url());
         let job_manager = Some((job_manager, rest));
-        Ok(Self { announcement, job_manager, worker: None, keeper: None, _logs: logs })
+        Ok(Self {
+            config: config.clone(),
+            announcement,
+            job_manager,
+            worker: None,
+            keeper: None,
+            _logs: logs,
+        })
     }
 
     /// A TaskManager.
@@ -111,7 +119,14 @@ impl ClusterProcess {
             worker.slots,
             worker.exchange.address()
         );
-        Ok(Self { announcement, job_manager: None, worker: Some(worker), keeper: None, _logs: logs })
+        Ok(Self {
+            config: config.clone(),
+            announcement,
+            job_manager: None,
+            worker: Some(worker),
+            keeper: None,
+            _logs: logs,
+        })
     }
 
     /// All of a cluster; with a keeper on this port, unless the configuration names a ZooKeeper. All data is in `directory`.
@@ -218,12 +233,17 @@ impl ClusterProcess {
             worker.slots
         );
         let job_manager = Some((job_manager, rest));
-        Ok(Self { announcement, job_manager, worker: Some(worker), keeper, _logs: logs })
+        Ok(Self { config, announcement, job_manager, worker: Some(worker), keeper, _logs: logs })
     }
 
     /// What it is and where, in a line.
     pub fn announcement(&self) -> &str {
         &self.announcement
+    }
+
+    /// What it runs with: what it was given, and what it has found out, such as where its keeper is.
+    pub fn config(&self) -> &Config {
+        &self.config
     }
 
     /// Of a JobManager: what clients do with it.

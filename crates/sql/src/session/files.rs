@@ -133,6 +133,9 @@ impl Session {
     /// The catalog with the table of the files that a quoted name stands for, and that table's own name; `None`: it is no such name.
     pub(super) fn with_files(&self, name: Option<&ObjectName>) -> Result<Option<(Catalog, String)>> {
         let Some((name, path)) = name.and_then(|name| Some((name, quoted(name)?))) else { return Ok(None) };
+        if self.is_confined {
+            return Err(super::tables::denied(path, name.span()));
+        }
         let (_, table) =
             find(&self.catalog, &self.found, None, path, &BTreeMap::new(), &self.base_dir, name.span())?;
         // What is shown says it all.

@@ -111,7 +111,7 @@ impl Names for CatalogNames<'_> {
 /// What the error begins with that a [confined](super::Session::confine) session gives.
 pub const DENIED: &str = "permission denied for table";
 
-fn denied(table: &str, span: Span) -> SqlError {
+pub(super) fn denied(table: &str, span: Span) -> SqlError {
     SqlError::validation(format!("{DENIED} {table}: this user may read materialized tables only"), span)
 }
 

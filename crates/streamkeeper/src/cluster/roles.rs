@@ -61,19 +61,19 @@ pub(crate) struct StandaloneArgs {
 /// Runs a JobManager until it is told to stop.
 pub(crate) fn job_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
-    run(&config, || ClusterProcess::job_manager(&config, &planner))
+    run(|| ClusterProcess::job_manager(&config, &planner))
 }
 
 /// Runs a TaskManager until it is told to stop.
 pub(crate) fn task_manager(args: &RoleArgs) -> Result<(), Failure> {
     let config = configuration(&args.set)?;
-    run(&config, || ClusterProcess::task_manager(&config, &planner))
+    run(|| ClusterProcess::task_manager(&config, &planner))
 }
 
 /// Runs all of a cluster in this process until it is told to stop.
 pub(crate) fn standalone(args: &StandaloneArgs) -> Result<(), Failure> {
     let config = configuration(&args.role.set)?;
-    run(&config.clone(), || {
+    run(|| {
         if args.hosts.is_empty() {
             return ClusterProcess::standalone(config, &args.data_dir, args.zookeeper_port, &planner);
         }
@@ -90,7 +90,7 @@ fn planner(config: &Config, leads: bool) -> Arc<dyn Planner> {
     })
 }
 
-fn run(config: &Config, start: impl FnOnce() -> Result<ClusterProcess, Error>) -> Result<(), Failure> {
+fn run(start: impl FnOnce() -> Result<ClusterProcess, Error>) -> Result<(), Failure> {
     let failure = |error| match error {
         Error::Configuration(reason) => Failure::usage(reason),
         Error::Failed(reason) => Failure::job(reason),
@@ -98,8 +98,9 @@ fn run(config: &Config, start: impl FnOnce() -> Result<ClusterProcess, Error>) -
     let stopped = on_signal().map_err(failure)?;
     let process = start().map_err(failure)?;
     let door = process.handle().zip(process.security());
-    let served =
-        door.map_or(Ok(None), |(handle, security)| postgres::serve(config, handle, security)).map(|server| {
+    let served = door
+        .map_or(Ok(None), |(handle, security)| postgres::serve(process.config(), handle, security))
+        .map(|server| {
             let port =
                 server.as_ref().map(|server| format!("; PostgreSQL's protocol on {}", server.address()));
             say(&format!("{}{}", process.announcement(), port.unwrap_or_default()));

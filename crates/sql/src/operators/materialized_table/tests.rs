@@ -130,6 +130,8 @@ fn check(steps: &[Step], has_key: bool, room: usize) {
             (Step::Restart, Some((model, state))) => {
                 (task, now, pending) = (keep(state), model.clone(), None);
                 follower = follow(&follower.checkpoint(true).unwrap());
+                // A subtask that gets no state cannot tell that it was restored, and waits for its next checkpoint.
+                shown.take_if(|(_, state)| state.is_empty());
             }
             (Step::SlowReader, Some((model, _))) => {
                 slow.push((ask(&shape, Question::All).unwrap(), lines(model)))
