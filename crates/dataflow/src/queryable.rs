@@ -137,6 +137,9 @@ pub trait Answer: Send {
     fn read(self: Box<Self>, each: &mut dyn FnMut(Piece) -> bool) -> Result<(), Trouble>;
 }
 
+/// An answer whose head has come.
+pub type Begun = (Head, Box<dyn Answer>);
+
 /// Where a table is, and what is known of it for as long as it is there.
 pub struct Location {
     /// By subtask.
@@ -184,7 +187,7 @@ impl Location {
         &self,
         wanted: &Wanted,
         question: &Question,
-    ) -> Result<Vec<(Head, Box<dyn Answer>)>, Trouble> {
+    ) -> Result<Vec<Begun>, Trouble> {
         let asked = (0..self.shards.len()).map(|shard| self.ask(shard, wanted, question.clone()));
         let asked = asked.collect::<Result<Vec<_>, _>>()?;
         asked.into_iter().map(|mut answer| Ok((self.head(&mut *answer)?, answer))).collect()

@@ -40,11 +40,14 @@ pub trait Cluster: Send + Sync {
     fn open(&self, user: &str, from: SocketAddr) -> Result<Box<dyn Engine>, Error>;
 }
 
+/// A text for each column, or NULL.
+type Row = Vec<Option<String>>;
+
 /// What has come of a statement of Flink SQL.
 #[derive(Debug, Default)]
 pub struct Done {
     /// The names of its columns and its rows, if it shows something.
-    pub table: Option<(Vec<String>, Vec<Vec<Option<String>>>)>,
+    pub table: Option<(Vec<String>, Vec<Row>)>,
     /// For a person.
     pub notes: Vec<String>,
 }

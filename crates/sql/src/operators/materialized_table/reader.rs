@@ -35,6 +35,9 @@ pub struct Reader {
     keys: SchemaRef,
 }
 
+/// By shard.
+type Answers = Vec<Box<dyn Answer>>;
+
 /// Whether the rows are still wanted.
 pub(super) type GoesOn<'a> = &'a (dyn Fn() -> bool + Sync);
 
@@ -146,7 +149,7 @@ impl Reader {
     pub(super) fn follow(
         &self,
         goes_on: GoesOn<'_>,
-    ) -> Result<(Arc<Location>, Vec<Box<dyn Answer>>), Trouble> {
+    ) -> Result<(Arc<Location>, Answers), Trouble> {
         self.patiently(goes_on, |location| {
             let answers = location.ask_all(&self.wanted, &Question::Follow)?;
             Ok((location.clone(), answers.into_iter().map(|(_, answer)| answer).collect()))
@@ -156,7 +159,7 @@ impl Reader {
 
 /// Gives `each` the pieces of all answers with the number of their shard, on a thread for each, until it has had enough or anything fails.
 pub(super) fn read_all(
-    answers: Vec<Box<dyn Answer>>,
+    answers: Answers,
     each: &(dyn Fn(usize, Piece) -> Result<bool, Trouble> + Sync),
 ) -> Result<(), Trouble> {
     let ended = std::sync::OnceLock::new();
