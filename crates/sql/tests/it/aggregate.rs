@@ -259,6 +259,34 @@ fn an_aggregation_over_an_aggregation_agrees_with_flink() {
 }
 
 #[test]
+fn a_checkpoint_leaves_out_groups_that_went_to_disk_unchanged() {
+    let input = input();
+    let memory = Arc::new(StateMemory::new(256 << 10, std::env::temp_dir()));
+    let open = |state: &[_]| {
+        let count = call(&input, AggregateFunction::Count, &[1], false);
+        let operator = GroupAggregate::new(spec(&[0], vec![count], false));
+        Harness::restore_within(memory.clone(), operator, state, 0, 1).unwrap()
+    };
+    let push = |op: &mut Harness, keys: std::ops::Range<usize>| {
+        let lines: Vec<String> = keys.map(|key| format!("{key}|1|a|true|0.01")).collect();
+        for lines in lines.iter().map(String::as_str).collect::<Vec<_>>().chunks(100) {
+            op.push(0, batch(&input, false, lines).unwrap()).unwrap();
+        }
+        op.take()
+    };
+    let mut op = open(&[]);
+    push(&mut op, 0..20_000);
+    op.checkpoint(true).unwrap();
+    push(&mut op, 20_000..23_000);
+    let state = op.checkpoint(true).unwrap();
+    let written: u64 = state.iter().filter(|part| part.layer > 0).flat_map(|part| part.rows.values()).sum();
+    assert!((3_000..3_300).contains(&written), "{written} rows");
+    drop(op);
+    let again = push(&mut open(&state), 0..23_000);
+    assert_eq!(again.iter().filter(|row| row.starts_with("+U") && row.ends_with(", 2]")).count(), 23_000);
+}
+
+#[test]
 fn groups_without_room_in_memory_change_as_all_others() {
     use AggregateFunction::*;
     let input = input();
