@@ -183,11 +183,7 @@ impl Location {
     ///
     /// # Errors
     /// When one does not answer.
-    pub fn ask_all(
-        &self,
-        wanted: &Wanted,
-        question: &Question,
-    ) -> Result<Vec<Begun>, Trouble> {
+    pub fn ask_all(&self, wanted: &Wanted, question: &Question) -> Result<Vec<Begun>, Trouble> {
         let asked = (0..self.shards.len()).map(|shard| self.ask(shard, wanted, question.clone()));
         let asked = asked.collect::<Result<Vec<_>, _>>()?;
         asked.into_iter().map(|mut answer| Ok((self.head(&mut *answer)?, answer))).collect()

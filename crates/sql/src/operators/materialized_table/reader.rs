@@ -146,10 +146,7 @@ impl Reader {
     }
 
     /// Begins to follow the table: where it is, and what each shard says.
-    pub(super) fn follow(
-        &self,
-        goes_on: GoesOn<'_>,
-    ) -> Result<(Arc<Location>, Answers), Trouble> {
+    pub(super) fn follow(&self, goes_on: GoesOn<'_>) -> Result<(Arc<Location>, Answers), Trouble> {
         self.patiently(goes_on, |location| {
             let answers = location.ask_all(&self.wanted, &Question::Follow)?;
             Ok((location.clone(), answers.into_iter().map(|(_, answer)| answer).collect()))

@@ -227,6 +227,10 @@ impl ByKey for Rows {
         }
     }
 
+    fn compact(&mut self) -> OperatorResult<()> {
+        self.store.compact()
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.slots);
         self.store.keep(self.slots.iter_mut()).map(drop)
