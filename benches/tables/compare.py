@@ -87,7 +87,7 @@ class Bench:
             cluster.wait()
 
     def client(self, program: str, port: int, *words: str) -> str:
-        command = [f"{self.args.postgres}/{program}", "-h", "127.0.0.1", "-p", str(port), "-U", "postgres", *words]
+        command = [f"{self.args.postgres}/{program}", "-h", "127.0.0.1", "-p", str(port), "-U", "postgres", *words, "postgres"]
         return subprocess.run(command, cwd=self.directory, check=True, capture_output=True, text=True).stdout
 
     def sql(self, port: int, text: str) -> str:
@@ -157,6 +157,8 @@ def main() -> None:
                 bench.measure(f"{name}, full load, dashboards", port, "dashboards")
             with bench.streaming(port, int(most / 2)):
                 bench.measure(f"{name}, half load, lookups", port, "lookups")
+        with bench.streaming(bench.ours, int(most / 2)):
+            bench.measure("materialized table, the same load, lookups", bench.ours, "lookups")
     finally:
         for server in bench.servers:
             server.terminate()

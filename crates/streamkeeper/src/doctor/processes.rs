@@ -259,6 +259,7 @@ mod tests {
     fn facts() -> Facts {
         let configuration = [("execution.checkpointing.dir".to_owned(), "/shared/c".to_owned())].into();
         let cluster = ClusterFacts {
+            tables: Vec::new(),
             address: "a:8081".into(),
             configuration,
             slots: 4,
