@@ -73,7 +73,7 @@ def bad_days(host):
             ("SELECT n FROM sales WHERE n IN (SELECT n FROM thousand)", "42501"), ("DROP MATERIALIZED TABLE sales", "42501"),
             ("CREATE VIEW mine AS SELECT 1 AS n", "42501"), ("INSERT INTO orders SELECT * FROM events", "42501"),
             (f"DESCRIBE '{host.directory}/orders/first.json'", "42501"), (f"SHOW COLUMNS FROM '{host.directory}/orders/first.json'", "42501"),
-            (f"SELECT * FROM '{host.directory}/orders/first.json'", "42501"), ("SHOW CREATE TABLE orders", "42501"), ("SET 'pipeline.name' = 'x'", "42501"),
+            (f"SELECT * FROM '{host.directory}/orders/first.json', `sales`", "42501"), ("SHOW CREATE TABLE orders", "42501"), ("SET 'pipeline.name' = 'x'", "42501"),
         ]:
             expect(f"who may only see: {statement}", outcome(seeing, statement), wanted)
         for step, (statement, wanted) in enumerate([

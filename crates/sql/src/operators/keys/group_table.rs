@@ -605,9 +605,15 @@ mod tests {
         // As many as fill a hash table.
         let full = 7 << 10;
         for data_type in [ArrowType::Int64, ArrowType::Utf8] {
-            let keys = |range: std::ops::Range<i64>| {
-                [arrow::compute::cast(&arrow::array::Int64Array::from_iter_values(range), &data_type)
-                    .unwrap()]
+            let keys = |range: std::ops::Range<i64>| -> [arrow::array::ArrayRef; 1] {
+                let texts =
+                    arrow::array::StringArray::from_iter_values(range.clone().map(|key| key.to_string()));
+                let numbers = arrow::array::Int64Array::from_iter_values(range);
+                if data_type == ArrowType::Utf8 {
+                    [std::sync::Arc::new(texts)]
+                } else {
+                    [std::sync::Arc::new(numbers)]
+                }
             };
             let mut table = GroupTable::new(std::slice::from_ref(&data_type)).unwrap();
             let (mut ids, mut found, half) = (Vec::new(), Vec::new(), full as usize / 2);
