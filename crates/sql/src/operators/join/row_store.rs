@@ -16,8 +16,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 /// Stands for a row of NULLs.
 pub(crate) const NO_ROW: u32 = u32::MAX;
 
-/// Batches with fewer rows are merged.
+/// Batches with fewer rows and fewer bytes are merged. That takes their memory once more, so few wide rows stay where they are.
 const SMALL_ROWS: usize = 4096;
+const SMALL_BYTES: usize = 256 << 10;
 /// How many small batches are merged at once.
 const SMALL_BATCHES: usize = 64;
 /// Rows of a rewritten batch.
@@ -34,6 +35,12 @@ struct Chunk {
     slots: Vec<u32>,
     live: usize,
     bytes: usize,
+}
+
+impl Chunk {
+    fn is_small(&self) -> bool {
+        self.slots.len() < SMALL_ROWS && self.bytes < SMALL_BYTES
+    }
 }
 
 /// See the module.
@@ -267,7 +274,7 @@ impl RowStore {
         }
         self.rows += chunk.slots.len();
         self.bytes += chunk.bytes;
-        if chunk.slots.len() < SMALL_ROWS {
+        if chunk.is_small() {
             self.small.push(id);
         }
         self.chunks[id as usize] = Some(chunk);
@@ -291,23 +298,21 @@ impl RowStore {
             let mut ids = std::mem::take(&mut self.small);
             ids.sort_unstable();
             ids.dedup();
-            let small = |chunk: &Chunk| chunk.slots.len() < SMALL_ROWS;
-            ids.retain(|id| self.chunks[*id as usize].as_ref().is_some_and(small));
+            ids.retain(|id| self.chunks[*id as usize].as_ref().is_some_and(Chunk::is_small));
             self.rewrite(&ids)?;
         }
         Ok(())
     }
 
     fn rewrite(&mut self, ids: &[u32]) -> OperatorResult<()> {
-        let (mut old, mut rows, mut bytes) = (Vec::new(), 0, 0);
+        let (mut old, mut bytes) = (Vec::new(), 0);
         for id in ids {
             let Some(chunk) = self.take_chunk(*id) else { continue };
-            (rows, bytes) = (rows + chunk.live, bytes + chunk.bytes);
+            bytes += chunk.bytes;
             old.push(chunk);
-            // A small batch would be merged again.
-            if bytes >= REWRITTEN_BYTES && rows >= SMALL_ROWS {
+            if bytes >= REWRITTEN_BYTES {
                 self.merge(&std::mem::take(&mut old))?;
-                (rows, bytes) = (0, 0);
+                bytes = 0;
             }
         }
         self.merge(&old)
