@@ -261,15 +261,13 @@ impl ClusterProcess {
     /// # Errors
     /// When the keeper cannot put away its data.
     pub fn stop(self) -> Result<(), Error> {
-        let job_manager = self.job_manager.map(|(job_manager, rest)| {
+        // The JobManager goes first: one that saw its own TaskManager leave would fail the jobs that have no restart strategy.
+        if let Some((job_manager, rest)) = self.job_manager {
             drop(rest);
-            job_manager
-        });
+            job_manager.stop();
+        }
         if let Some(worker) = self.worker {
             worker.task_manager.stop();
-        }
-        if let Some(job_manager) = job_manager {
-            job_manager.stop();
         }
         let Some(HostKeeper { keeper, joins, .. }) = self.keeper else { return Ok(()) };
         drop(joins);
