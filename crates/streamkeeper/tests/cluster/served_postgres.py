@@ -13,6 +13,7 @@ import contextlib
 import importlib.util
 import itertools
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -149,7 +150,8 @@ def line_of(read):
 def psql_reads(host, *names):
     while True:
         said = host.psql("-At", "-F=", "-c", SALES, url=host.url(*names))
-        yield f"failed: {said}" if ":" in said else ",".join(said.split())
+        # What psql says of a connection that is lost in the middle of a query has no code and no prefix.
+        yield ",".join(said.split()) if re.fullmatch(r"(\w+=\d+\n)*", said) else f"failed: {said}"
 
 
 def while_the_leader_dies(host, there):
