@@ -109,7 +109,7 @@ impl Kept {
     fn rows_of(&self, places: &Range<u64>) -> io::Result<Range<u64>> {
         let mut buffer = Vec::new();
         let mut rows_before = |place| {
-            let Some(block) = self.run.find(place, 0) else { return Ok(0) };
+            let Some(block) = self.run.find(place) else { return Ok(0) };
             self.run.read(block..block + 1, &mut buffer)?;
             let block = self.run.view(&buffer, block, block);
             io::Result::Ok(block.before + block.rows_before(place) as u64)
@@ -120,12 +120,12 @@ impl Kept {
 
 /// Adds the first rows that some runs have of `places` to `into`, in their order, and leaves the places of the others.
 pub(super) fn page(runs: &[Kept], places: &mut Range<u64>, into: &mut RowBytes) -> io::Result<()> {
-    let firsts: Vec<usize> = runs.iter().map(|kept| kept.run.find(places.start, 0).unwrap_or(0)).collect();
+    let firsts: Vec<usize> = runs.iter().map(|kept| kept.run.find(places.start).unwrap_or(0)).collect();
     let ends = runs.iter().zip(&firsts).filter_map(|(kept, first)| kept.run.place_of(first + PAGE_BLOCKS));
     let end = ends.fold(places.end, u64::min);
     let mut read = Vec::with_capacity(runs.len());
     for (kept, first) in runs.iter().zip(firsts) {
-        let Some(last) = kept.run.find(end - 1, first) else { continue };
+        let Some(last) = kept.run.find(end - 1).filter(|last| *last >= first) else { continue };
         let mut bytes = Vec::new();
         kept.run.read(first..last + 1, &mut bytes)?;
         read.push((kept, first..last + 1, bytes));

@@ -6,6 +6,7 @@
 //! Invariants: rows of one place are in one block. The file has no name, so that nothing is left of it when the process dies.
 
 use std::fs::File;
+use std::hint::select_unpredictable;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -27,6 +28,8 @@ pub(super) struct Run {
     file: File,
     /// The first place of each block, and where the block begins.
     blocks: Vec<(u64, u64)>,
+    /// The place of the last row.
+    last: u64,
     end: u64,
     rows: u64,
     /// Others may read the run while it is folded.
@@ -74,25 +77,25 @@ impl Run {
 
     /// Those of some places, which are in their order, that it may have, each with its block.
     pub(super) fn candidates(&self, places: &[u64]) -> Vec<(u64, usize)> {
-        let sifted = self.filter().sift(places);
-        let mut from = 0;
-        let with_block = |place: &u64| {
-            from = self.find(*place, from)?;
-            Some((*place, from))
-        };
-        sifted.iter().filter_map(with_block).collect()
+        let Some(first) = self.place_of(0) else { return Vec::new() };
+        let places = &places[..places.partition_point(|place| *place <= self.last)];
+        let sifted = self.filter().sift(&places[places.partition_point(|place| *place < first)..]);
+        let mut found: Vec<(u64, usize)> = sifted.into_iter().map(|place| (place, 0)).collect();
+        // A binary search for all of them in step: then their misses of the processor's cache overlap.
+        let mut width = self.blocks.len();
+        while width > 1 {
+            let half = width / 2;
+            for (place, block) in &mut found {
+                *block = select_unpredictable(self.blocks[*block + half].0 <= *place, *block + half, *block);
+            }
+            width -= half;
+        }
+        found
     }
 
-    /// The block that has this place, if any has; it is not before the block `from`.
-    pub(super) fn find(&self, place: u64, from: usize) -> Option<usize> {
-        let is_before = |block: &(u64, u64)| block.0 <= place;
-        // Places are asked for in their order, so that the next block is mostly near.
-        let mut width = 1;
-        while self.blocks.get(from + width).is_some_and(is_before) {
-            width *= 2;
-        }
-        let near = &self.blocks[from..self.blocks.len().min(from + width)];
-        (from + near.partition_point(is_before)).checked_sub(1).filter(|found| *found >= from)
+    /// The block that has this place, if any has.
+    pub(super) fn find(&self, place: u64) -> Option<usize> {
+        self.blocks.partition_point(|(first, _)| *first <= place).checked_sub(1)
     }
 
     /// Where a block begins, or the last one ends.
@@ -251,7 +254,8 @@ impl RunWriter {
         let file = tempfile::tempfile_in(directory)?;
         let filter = Mutex::new(Filter::new(filter_bytes));
         let last_end = if has_ends { Timestamp::MIN } else { Timestamp::MAX };
-        let run = Run { file: file.try_clone()?, blocks: Vec::new(), end: 0, rows: 0, filter, last_end };
+        let run =
+            Run { file: file.try_clone()?, blocks: Vec::new(), last: 0, end: 0, rows: 0, filter, last_end };
         let file = BufWriter::with_capacity(WRITE_BYTES, file);
         Ok(Self { file, run, places: Vec::new(), ends: Vec::new(), rows: Vec::new(), block_bytes, has_ends })
     }
@@ -277,6 +281,7 @@ impl RunWriter {
             end.map_err(|_| io::Error::new(ErrorKind::FileTooLarge, "the state of one key exceeds 4 GiB"))?,
         );
         self.places.push(place);
+        self.run.last = place;
         Ok(())
     }
 
