@@ -6,7 +6,7 @@
 //! other and is dealt out evenly.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -37,16 +37,33 @@ pub enum StateKind {
 /// A key group and bytes that belong to it. Those of a restored state are parts of what was read, which all who need them share.
 pub type Frame = (u16, Bytes);
 
-/// Frames of some key groups that stay where they are until somebody wants them.
+/// Frames that stay where they are until somebody wants them.
 #[derive(Clone)]
 pub(crate) struct Stored {
-    pub(crate) key_groups: RangeInclusive<u16>,
-    pub(crate) read: Arc<dyn Fn() -> OperatorResult<Vec<Frame>> + Send + Sync>,
+    /// What can be read by itself: the key groups that each part has, and its bytes.
+    pub(crate) parts: Vec<(RangeInclusive<u16>, u64)>,
+    pub(crate) read: ReadParts,
+    /// Called for each frame that an operator takes in.
+    pub(crate) on_frame: Option<Arc<dyn Fn() + Send + Sync>>,
+}
+
+/// Gives the frames of the parts with these numbers.
+pub(crate) type ReadParts = Arc<dyn Fn(&[usize]) -> OperatorResult<Vec<Frame>> + Send + Sync>;
+
+impl Stored {
+    /// The numbers of the parts that have any of some key groups, which are in their order.
+    fn parts_with(&self, key_groups: &[u16]) -> Vec<usize> {
+        let has_any = |part: &RangeInclusive<u16>| {
+            let first = key_groups.get(key_groups.partition_point(|group| group < part.start()));
+            first.is_some_and(|group| group <= part.end())
+        };
+        (0..self.parts.len()).filter(|at| has_any(&self.parts[*at].0)).collect()
+    }
 }
 
 impl std::fmt::Debug for Stored {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Stored").field("key_groups", &self.key_groups).finish_non_exhaustive()
+        f.debug_struct("Stored").field("parts", &self.parts).finish_non_exhaustive()
     }
 }
 
@@ -222,14 +239,41 @@ struct Share {
 impl Share {
     fn frames(&self) -> impl Iterator<Item = OperatorResult<Frame>> + use<'_> {
         let stored = self.stored.iter().flat_map(|(stored, mine)| {
-            let (frames, error) = match (stored.read)() {
+            let (frames, error) = match (stored.read)(&stored.parts_with(mine)) {
                 Ok(frames) => (frames, None),
                 Err(error) => (Vec::new(), Some(Err(error))),
             };
             let frames = frames.into_iter().filter(|(group, _)| mine.binary_search(group).is_ok());
-            frames.map(Ok).chain(error)
+            frames.inspect(|_| stored.on_frame.iter().for_each(|tell| tell())).map(Ok).chain(error)
         });
         self.frames.iter().cloned().map(Ok).chain(stored)
+    }
+
+    /// Keeps the parts of `stored` that have any of some key groups, which are in their order.
+    fn store(&mut self, stored: &Stored, key_groups: Vec<u16>) {
+        if !stored.parts_with(&key_groups).is_empty() {
+            self.stored.push((stored.clone(), key_groups));
+        }
+    }
+
+    fn of(&self, key_groups: &Range<u16>) -> Self {
+        let frames = self.frames.iter().filter(|(group, _)| key_groups.contains(group)).cloned().collect();
+        let mut share = Self { fingerprint: self.fingerprint.clone(), frames, stored: Vec::new() };
+        for (stored, mine) in &self.stored {
+            share.store(stored, mine.iter().copied().filter(|group| key_groups.contains(group)).collect());
+        }
+        share
+    }
+
+    /// What is read or decoded in one piece: the key groups that are wanted of it, and its bytes.
+    fn pieces(&self) -> impl Iterator<Item = (RangeInclusive<u16>, u64)> + use<'_> {
+        let frames = self.frames.iter().map(|(group, bytes)| (*group..=*group, bytes.len() as u64));
+        frames.chain(self.stored.iter().flat_map(|(stored, mine)| {
+            stored.parts_with(mine).into_iter().map(|at| {
+                let (groups, bytes) = &stored.parts[at];
+                (*groups.start().max(&mine[0])..=*groups.end().min(&mine[mine.len() - 1]), *bytes)
+            })
+        }))
     }
 }
 
@@ -289,8 +333,9 @@ impl RestoredState {
                 )));
             }
             if let Some(stored) = &segment.stored {
-                let mine: Vec<u16> = stored.key_groups.clone().filter(|group| mine(*group)).collect();
-                share.stored.extend((!mine.is_empty()).then(|| (stored.clone(), mine)));
+                let first = stored.parts.iter().map(|(groups, _)| *groups.start()).min().unwrap_or(0);
+                let last = stored.parts.iter().map(|(groups, _)| *groups.end()).max().unwrap_or(0);
+                share.store(stored, (first..=last).filter(|group| mine(*group)).collect());
             }
             for (key_group, bytes) in &segment.frames {
                 let mine = match segment.kind {
@@ -316,6 +361,30 @@ impl RestoredState {
     /// The parts of a checkpoint that have the keyed state, if they have nothing else: the next checkpoint may build on them.
     pub fn read_from(&self) -> Option<&Parts> {
         self.read_from.as_ref()
+    }
+
+    /// The keyed state of some key groups, with its layers.
+    #[must_use]
+    pub fn of(&self, key_groups: &Range<u16>) -> Self {
+        let keyed = self.states.iter().filter(|((_, kind), _)| *kind == StateKind::Keyed);
+        Self {
+            states: keyed.map(|(name, share)| (name.clone(), share.of(key_groups))).collect(),
+            layers: self
+                .layers
+                .iter()
+                .map(|(checkpoint, layer)| (*checkpoint, layer.of(key_groups)))
+                .collect(),
+            read_from: None,
+        }
+    }
+
+    /// The keyed state in the pieces in which it is read: the first and the last key group of each, and its bytes.
+    pub fn pieces(&self) -> Vec<(RangeInclusive<u16>, u64)> {
+        let states = std::iter::once(self).chain(self.layers()).flat_map(|layer| &layer.states);
+        states
+            .filter(|((_, kind), _)| *kind == StateKind::Keyed)
+            .flat_map(|(_, share)| share.pieces())
+            .collect()
     }
 
     /// True when the checkpoint holds nothing for this operator, or there is none.

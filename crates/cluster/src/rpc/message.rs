@@ -16,7 +16,7 @@ use crate::logs::{LogFile, LogFiles, LogPiece};
 use crate::process::ProcessStatus;
 
 /// The version of the messages. Both sides must have the same one.
-pub(crate) const PROTOCOL: u32 = 7;
+pub(crate) const PROTOCOL: u32 = 8;
 
 /// The first frame, from who connects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -47,6 +47,8 @@ pub enum Event {
     Suspended,
     /// All regions run again.
     Resumed,
+    /// A task is getting on with large state that it restores. No barrier gets past it until it has all.
+    Restoring,
     /// All regions run on under a new master: it takes a checkpoint soon, if it takes any.
     Adopted,
     /// Every task has finished.
@@ -80,6 +82,8 @@ struct InFlight {
     barrier: Barrier,
     missing: BTreeSet<Subtask>,
     started: Timestamp,
+    /// Its timeout counts from here: from its start, or from when a task was last heard to restore.
+    waits_from: Timestamp,
     writing: bool,
     request: Option<RequestId>,
 }
@@ -100,6 +104,9 @@ pub const CHANGE_RETRY_MS: i64 = 1_000;
 
 /// The state of a job that [stays](CheckpointCoordinator::staying) cannot be read before its first checkpoint, which comes no later than this.
 const FIRST_MS: i64 = 1_000;
+
+/// No periodic checkpoint begins so soon after a task was heard to restore: its barrier would hold up the rows that flow meanwhile.
+const RESTORING_MS: i64 = 1_000;
 
 /// The state machine.
 #[derive(Debug)]
@@ -164,7 +171,7 @@ impl CheckpointCoordinator {
     /// When `Tick` is due.
     pub fn next_tick(&self) -> Option<Timestamp> {
         match &self.in_flight {
-            Some(flight) if !flight.writing => Some(flight.started + self.config.timeout_ms),
+            Some(flight) if !flight.writing => Some(flight.waits_from + self.config.timeout_ms),
             Some(_) => None,
             None if self.suspended || self.done => None,
             None => self.next_trigger.into_iter().chain(self.change_due()).min(),
@@ -233,6 +240,11 @@ impl CheckpointCoordinator {
                 let latest = if self.stays { FIRST_MS } else { i64::MAX };
                 self.next_trigger = self.config.interval_ms.map(|interval| now_ms + interval.min(latest));
             }
+            Event::Restoring => {
+                // A restore that outlasts the timeout would otherwise begin anew for ever.
+                self.in_flight.iter_mut().for_each(|flight| flight.waits_from = now_ms);
+                self.next_trigger = self.next_trigger.map(|due| due.max(now_ms + RESTORING_MS));
+            }
             Event::Adopted => {
                 self.suspended = false;
                 self.next_trigger = self.config.interval_ms.map(|_| now_ms);
@@ -250,7 +262,7 @@ impl CheckpointCoordinator {
             Event::Requested(request) => effects.extend(self.requests.add(request)),
         }
         let timed_out =
-            |f: &InFlight| !f.writing && now_ms.saturating_sub(f.started) >= self.config.timeout_ms;
+            |f: &InFlight| !f.writing && now_ms.saturating_sub(f.waits_from) >= self.config.timeout_ms;
         if self.in_flight.as_ref().is_some_and(timed_out) {
             self.abort(format!("it took longer than {} ms", self.config.timeout_ms), now_ms, &mut effects);
         }
@@ -282,6 +294,7 @@ impl CheckpointCoordinator {
             barrier: barrier.clone(),
             missing: self.tasks.clone(),
             started: now_ms,
+            waits_from: now_ms,
             writing: false,
             request,
         });
@@ -393,6 +406,19 @@ mod tests {
         c.step(Event::Resumed, 1000);
         assert!(matches!(c.step(Event::Tick, 1100)[..], [Effect::Trigger(_)]));
         assert!(matches!(c.step(Event::Tick, 1150)[..], [Effect::Aborted(3, _)]), "it is counted anew");
+    }
+
+    #[test]
+    fn a_restore_that_gets_on_puts_a_checkpoint_off_and_outlasts_its_timeout() {
+        let mut c = coordinator(0);
+        assert_eq!(c.step(Event::Restoring, 90), []);
+        assert_eq!(c.next_tick(), Some(90 + RESTORING_MS));
+        assert!(matches!(c.step(Event::Tick, 2000)[..], [Effect::Trigger(_)]));
+        for now in (2040..3000).step_by(40) {
+            assert_eq!(c.step(Event::Restoring, now), []);
+        }
+        assert_eq!(c.next_tick(), Some(2960 + 50), "one that hangs is given up");
+        assert!(matches!(c.step(Event::Tick, 3010)[..], [Effect::Aborted(1, _), Effect::TooManyFailed(_)]));
     }
 
     #[test]

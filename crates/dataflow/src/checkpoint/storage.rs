@@ -17,9 +17,9 @@ use crate::checkpoint::manifest::{Manifest, StateEntry, decode_frames};
 use crate::checkpoint::pointer::Tenure;
 use crate::checkpoint::state_object::StateObject;
 use crate::element::CheckpointId;
-use crate::error::{Error, OperatorError, OperatorResult};
+use crate::error::{Error, OperatorError};
 use crate::fault;
-use crate::state::{Frame, SnapshotFn, StateKind, StateSegment, StateWriter, Stored};
+use crate::state::{Frame, ReadParts, SnapshotFn, StateKind, StateSegment, StateWriter, Stored};
 
 pub use super::pointer::{CheckpointStore, Pointer};
 
@@ -261,12 +261,11 @@ impl CheckpointStorage {
             }
             let Some(later) = later else { continue };
             for entries in together(&stored) {
-                let groups = entries.iter().map(|entry| entry.key_groups);
-                let first = groups.clone().map(|(first, _)| first).min().unwrap_or_default();
-                let key_groups = first..=groups.map(|(_, last)| last).max().unwrap_or_default();
+                let part = |entry: &StateEntry| (entry.key_groups.0..=entry.key_groups.1, entry.length);
+                let parts = entries.iter().map(part).collect();
                 let segment = self.segment(&entries[0], Ok(Vec::new()))?;
                 let read_from = from(entries.clone());
-                let stored = Some(Stored { key_groups, read: Arc::new(later.clone().reading(entries)) });
+                let stored = Some(Stored { parts, read: later.clone().reading(entries), on_frame: None });
                 segments.push(StateSegment { stored, read_from, ..segment });
             }
         }
@@ -391,19 +390,19 @@ impl CheckpointStorage {
     }
 
     /// Reads parts of one object when it is asked to.
-    fn reading(self: Arc<Self>, entries: Vec<StateEntry>) -> impl Fn() -> OperatorResult<Vec<Frame>> {
-        let read = move || {
-            let all: Vec<&StateEntry> = entries.iter().collect();
-            let parts = self.get_parts(&entries[0].object, &all)?;
+    fn reading(self: Arc<Self>, entries: Vec<StateEntry>) -> ReadParts {
+        let read = move |wanted: &[usize]| {
+            let wanted: Vec<&StateEntry> = wanted.iter().map(|at| &entries[*at]).collect();
+            let parts = self.get_parts(&entries[0].object, &wanted)?;
             let parts = parts.ok_or_else(|| self.state_error(&entries[0], "the file is gone".into()))?;
             let mut frames = Vec::new();
-            for (entry, bytes) in entries.iter().zip(parts) {
+            for (entry, bytes) in wanted.into_iter().zip(parts) {
                 let bytes = self.checked(entry, bytes)?;
                 frames.extend(decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason))?);
             }
             Ok::<_, Error>(frames)
         };
-        move || read().map_err(OperatorError::recoverable)
+        Arc::new(move |wanted| read(wanted).map_err(OperatorError::recoverable))
     }
 
     /// The bytes of a part, if they are those that were written.

@@ -205,8 +205,12 @@ impl Runner {
                 entry.kind != StateKind::Keyed || (first..=last).any(is_missing)
             })
         })?;
-        let finished = restored.manifest.finished;
-        Ok((Arc::unwrap_or_clone(restored.segments), finished))
+        let mut segments = Arc::unwrap_or_clone(restored.segments);
+        for stored in segments.iter_mut().filter_map(|segment| segment.stored.as_mut()) {
+            let tell = self.task_events();
+            stored.on_frame = Some(Arc::new(move || tell(TaskEvent::Restoring)));
+        }
+        Ok((segments, restored.manifest.finished))
     }
 
     /// Makes the channels of all edges of the deployment's vertices, as far as one of their ends is here.

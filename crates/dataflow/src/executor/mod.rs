@@ -115,6 +115,9 @@ enum Event {
 /// How long a process that ends waits for tasks that do not stop.
 const LAST_PATIENCE: Duration = Duration::from_secs(10);
 
+/// The master is told no more often that a restore is getting on.
+const RESTORING_PAUSE: Duration = Duration::from_millis(100);
+
 /// The tasks of one job in this process. Dropping it stops them.
 pub struct TaskExecutor {
     events: mpsc::Sender<Event>,
@@ -140,6 +143,7 @@ impl TaskExecutor {
             parked: Vec::new(),
             snapshots: Snapshots::default(),
             highest_checkpoint: 0,
+            told_restoring: None,
             completed_checkpoint: 0,
             paused: false,
         };
@@ -216,6 +220,8 @@ struct Runner {
     parked: Vec<Hosted>,
     snapshots: Snapshots,
     highest_checkpoint: CheckpointId,
+    /// When the master was last told [`Report::Restoring`].
+    told_restoring: Option<Instant>,
     completed_checkpoint: CheckpointId,
     paused: bool,
 }
@@ -381,6 +387,12 @@ impl Runner {
                 if let Some(hosted) = self.current(task) {
                     hosted.was = None;
                     self.report(Report::Running(task));
+                }
+            }
+            TaskEvent::Restoring => {
+                if self.told_restoring.is_none_or(|told| told.elapsed() >= RESTORING_PAUSE) {
+                    self.told_restoring = Some(Instant::now());
+                    self.report(Report::Restoring);
                 }
             }
             TaskEvent::RequestSplit(task) => {

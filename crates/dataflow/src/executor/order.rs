@@ -111,6 +111,8 @@ pub enum Report {
     Notice(Notice),
     /// This split of a source sends nothing, and none of its reader's others does: said again and again meanwhile.
     Quiet(TaskId, String),
+    /// Tasks here are getting on with large state of a checkpoint: said again and again meanwhile.
+    Restoring,
 }
 
 /// What a worker has of a job, for a master that takes it over.

@@ -58,6 +58,8 @@ pub struct Passage {
 pub(crate) enum TaskEvent {
     /// Its operators are open.
     Running(TaskId),
+    /// A task has taken in another piece of large state.
+    Restoring,
     /// A source's reader wants another split.
     RequestSplit(TaskId),
     /// The barrier has passed; here is what to write.

@@ -43,6 +43,8 @@ impl Random {
 struct Open {
     barrier: Barrier,
     started: Timestamp,
+    /// When it began, or a task was last heard to restore.
+    waits_from: Timestamp,
     acknowledged: BTreeSet<Subtask>,
     writing: bool,
 }
@@ -115,7 +117,7 @@ impl World {
 
     /// One random event.
     fn shake(&mut self, random: &mut Random) -> Result<(), String> {
-        match random.below(22) {
+        match random.below(23) {
             0..=3 => {
                 self.now += random.below(30) as i64;
                 self.step(Event::Tick)
@@ -142,6 +144,7 @@ impl World {
                 self.step(Event::Reconfigured(snapshot(revision)))
             }
             21 if random.chance(25) => self.ask(random),
+            22 if random.chance(25) => self.step(Event::Restoring),
             19 if !self.suspended && !self.all_finished && random.chance(10) => self.step(Event::AllFinished),
             _ => Ok(()),
         }
@@ -198,6 +201,7 @@ impl World {
             }
             Event::Adopted => (self.suspended, self.not_before) = (false, self.now),
             Event::AllFinished => self.all_finished = true,
+            Event::Restoring => self.open.iter_mut().for_each(|open| open.waits_from = self.now),
             Event::Tick
             | Event::Reconfigured(_)
             | Event::Requested(_)
@@ -215,7 +219,7 @@ impl World {
             return Err("what a user asks for waits for nothing".into());
         }
         match &self.open {
-            Some(open) if !open.writing && self.now - open.started >= self.config.timeout_ms => {
+            Some(open) if !open.writing && self.now - open.waits_from >= self.config.timeout_ms => {
                 Err("a checkpoint outlives its timeout".into())
             }
             Some(open) if !open.writing && self.suspended => {
@@ -262,7 +266,8 @@ impl World {
                 self.change_not_before = self.now + CHANGE_PAUSE_MS;
                 self.last_id = barrier.checkpoint;
                 let (started, acknowledged) = (self.now, BTreeSet::new());
-                self.open = Some(Open { barrier, started, acknowledged, writing: false });
+                self.open =
+                    Some(Open { barrier, started, waits_from: started, acknowledged, writing: false });
                 Ok(())
             }
             Effect::Write(id) => {
@@ -302,7 +307,7 @@ impl World {
                 if *cause == Event::Suspended {
                     return must(!open.writing, "what is being written outlives a failing task");
                 }
-                let timed_out = self.now - open.started >= self.config.timeout_ms && !open.writing;
+                let timed_out = self.now - open.waits_from >= self.config.timeout_ms && !open.writing;
                 let failed = matches!(cause, Event::WriteFailed(..));
                 must(timed_out || failed, &format!("given up without a cause: {reason}"))?;
                 if open.barrier.savepoint.is_some() {

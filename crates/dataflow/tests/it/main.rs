@@ -9,4 +9,5 @@ mod live_config;
 mod rescale;
 mod restored_splits;
 mod savepoints;
+mod slow_restore;
 mod workers;

@@ -103,7 +103,7 @@ impl ExecutionGraph {
                 Arc::make_mut(&mut self.checkpoints).aborted(*checkpoint, &reason, now.unix_ms);
             }
             Report::Notice(notice) => self.on_notice(notice, now),
-            Report::RequestSplit(_) | Report::Progress(..) | Report::Quiet(..) => {}
+            Report::RequestSplit(_) | Report::Progress(..) | Report::Quiet(..) | Report::Restoring => {}
         }
     }
 

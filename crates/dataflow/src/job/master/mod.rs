@@ -373,6 +373,7 @@ impl Master {
                 self.note_lost(&notice);
                 None
             }
+            Report::Restoring => self.coordinate(Event::Restoring),
             // For those who look on.
             Report::Running(_) | Report::Passed(..) => None,
         }

@@ -1,0 +1,74 @@
+//! A restore may take longer than a checkpoint's timeout, as long as it gets on.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::graph::{JobGraph, OperatorNode};
+use streamkeeper_dataflow::job::{JobStatus, new_lineage, start};
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::restart::RestartStrategy;
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use crate::exactly_once::{Numbers, Pairs, config, wait};
+
+const FRAMES: u16 = 50;
+const FRAME_PAUSE: Duration = Duration::from_millis(100);
+
+/// Has large state, fails behind its first checkpoint, and counts the frames that it slowly takes in then.
+struct Large {
+    taken: Arc<AtomicUsize>,
+    fails: bool,
+}
+
+impl Operator<Pairs, Pairs> for Large {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.fails = context.restored.is_empty();
+        for frame in context.restored.keyed("rows", "bytes")? {
+            frame?;
+            self.taken.fetch_add(1, Ordering::Relaxed);
+            std::thread::sleep(FRAME_PAUSE);
+        }
+        Ok(())
+    }
+
+    fn on_batch(&mut self, _: usize, _: Pairs, _: &mut dyn Output<Pairs>) -> OperatorResult<()> {
+        if self.fails {
+            // The input lasts until there is a checkpoint.
+            std::thread::sleep(FRAME_PAUSE);
+        }
+        Ok(())
+    }
+
+    fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        Ok(Some(Box::new(|writer| {
+            (0..FRAMES).for_each(|group| writer.keyed("rows", "bytes", group, vec![0; 1 << 16]));
+            Ok(())
+        })))
+    }
+
+    fn on_checkpoint_complete(&mut self, _: CheckpointId) -> OperatorResult<()> {
+        if self.fails { Err(OperatorError::recoverable("as planned")) } else { Ok(()) }
+    }
+}
+
+#[test]
+fn a_restore_outlasts_the_timeout_of_checkpoints() {
+    let taken = Arc::new(AtomicUsize::new(0));
+    let counted = taken.clone();
+    let large = move || Box::new(Large { taken: counted.clone(), fails: false }) as Box<dyn Operator<_, _>>;
+    let large = OperatorNode::new("large", "large", Arc::new(large));
+    let mut graph = JobGraph::new(128);
+    let numbers = Arc::new(Numbers { pause: Duration::ZERO, work: Arc::default() });
+    graph.add_source("numbers", "numbers", 1, numbers, None, vec![large]);
+    let lineage = new_lineage();
+    let mut config = config(&lineage, RestartStrategy::FixedDelay { attempts: 1, delay_ms: 1 });
+    config.checkpointing.timeout_ms = (FRAME_PAUSE * u32::from(FRAMES)).as_millis() as i64 * 3 / 5;
+    let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
+    let (status, restarts) = wait(start(graph, config, storage, None).expect("valid"));
+    assert_eq!((status.expect("no failure"), restarts), (JobStatus::Finished, 1));
+    assert_eq!(taken.load(Ordering::Relaxed), usize::from(FRAMES));
+}
