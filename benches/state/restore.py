@@ -3,7 +3,8 @@
 
     FLINK_HOME=/opt/flink restore.py BINARY [--keys 1000000] [--bytes 10000] [--memory 512m]
 
-Each key keeps a random text of so many bytes. The time is from the start of the process. It needs room on the disk for three times the state.
+Each key keeps a random text of so many bytes. The job is restored twice: with a few rows for one key, and with a backlog whose first batch has keys of all key
+groups, so that all state has to be there. The time is from the start of the process. It needs room on the disk for three times the state.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import os
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
 from engines import command, latest, until
@@ -28,19 +30,21 @@ SET 'taskmanager.memory.managed.size' = '{memory}';
 SET 'io.tmp.dirs' = '{directory}/local';
 CREATE TABLE texts (k BIGINT, t STRING) WITH ('connector' = 'datagen', 'rows-per-second' = '1000000000', 'fields.k.kind' = 'sequence',
   'fields.k.start' = '1', 'fields.k.end' = '{keys}', 'fields.t.length' = '{bytes}');
-CREATE TABLE ticks (t STRING) WITH ('connector' = 'datagen', 'rows-per-second' = '20', 'fields.t.length' = '5');
+CREATE TABLE ticks (k BIGINT, t STRING) WITH ('connector' = 'datagen', 'rows-per-second' = '{rate}', 'fields.k.min' = '{least}', 'fields.k.max' = '0',
+  'fields.t.length' = '5');
 CREATE TABLE told (k BIGINT, t STRING) WITH ('connector' = 'print');
 INSERT INTO told SELECT k, t FROM (
-  SELECT k, LAST_VALUE(t) AS t FROM (SELECT k, IF(k = {keys}, 'full', t) AS t FROM texts UNION ALL SELECT 0, t FROM ticks) GROUP BY k
+  SELECT k, LAST_VALUE(t) AS t FROM (SELECT k, IF(k = {keys}, 'full', t) AS t FROM texts UNION ALL SELECT k, t FROM ticks) GROUP BY k
 ) WHERE CHAR_LENGTH(t) < 10;
 """
 
 
-def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> tuple[int, float]:
-    """The bytes of the checkpoint, and the seconds to the first row."""
+def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> tuple[int, list[float]]:
+    """The bytes of the checkpoint, and the seconds to the first row of one key and of a backlog."""
     script = directory / "query.sql"
     (directory / "local").mkdir()
-    script.write_text(SCRIPT.format(directory=directory, memory=args.memory, keys=args.keys, bytes=args.bytes))
+    text = partial(SCRIPT.format, directory=directory, memory=args.memory, keys=args.keys, bytes=args.bytes)
+    script.write_text(text(rate=20, least=0))
     arguments = command(args.binary, flink, script)
     with until("full", arguments, directory):
         # The next one may have begun before the last row.
@@ -48,18 +52,18 @@ def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> tup
         while latest(directory)[0] < wanted:
             time.sleep(0.5)
         time.sleep(2)
-    checkpoint = latest(directory)[1]
+    recovery = f"SET 'execution.state-recovery.path' = 'file://{latest(directory)[1]}';" if flink else ""
+    arguments += [] if flink else ["--from-checkpoint", str(directory / "checkpoints")]
     size = sum(path.stat().st_size for path in directory.glob("checkpoints/**/*") if path.is_file())
-    if flink:
-        script.write_text(f"SET 'execution.state-recovery.path' = 'file://{checkpoint}';{script.read_text()}")
-    else:
-        arguments += ["--from-checkpoint", str(directory / "checkpoints")]
-    began = time.monotonic()
-    # An update, since key 0 was there before.
-    with until("+U[0,", arguments, directory):
-        seconds = time.monotonic() - began
-        if "+I[0," in (directory / "output").read_text():
-            sys.exit("the state was not restored")
+    seconds = []
+    for rate, least in [(20, 0), (1_000_000, -2000)]:
+        script.write_text(recovery + text(rate=rate, least=least))
+        began = time.monotonic()
+        # An update, since key 0 was there before.
+        with until("+U[0,", arguments, directory):
+            seconds.append(time.monotonic() - began)
+            if "+I[0," in (directory / "output").read_text():
+                sys.exit("the state was not restored")
     return size, seconds
 
 
@@ -74,8 +78,8 @@ def main() -> None:
     home = os.environ.get("FLINK_HOME")
     for name, flink in [("Streamkeeper", None), *([("Flink", home)] if home else [])]:
         with tempfile.TemporaryDirectory(dir=args.directory) as directory:
-            size, seconds = measure(args, flink, Path(directory))
-        print(f"{name:<14}{size / 1e9:6.1f} GB, the first row after {seconds:.1f} s", flush=True)
+            size, (few, backlog) = measure(args, flink, Path(directory))
+        print(f"{name:<14}{size / 1e9:6.1f} GB, the first row after {few:.1f} s, of a backlog after {backlog:.1f} s", flush=True)
 
 
 if __name__ == "__main__":

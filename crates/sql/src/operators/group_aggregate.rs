@@ -332,6 +332,10 @@ impl ByKey for Groups {
         }
     }
 
+    fn is_passive(&self) -> bool {
+        !self.at_end
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.rows.renumber(keys);
         keys.apply(&mut self.position);

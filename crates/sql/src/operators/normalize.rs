@@ -193,6 +193,10 @@ impl ByKey for LastRows {
         self.rows.compact()
     }
 
+    fn is_passive(&self) -> bool {
+        true
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.last);
         self.rows.keep(self.last.iter_mut()).map(drop)

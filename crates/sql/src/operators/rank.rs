@@ -388,6 +388,10 @@ impl ByKey for Ranks {
         self.held.rows.compact()
     }
 
+    fn is_passive(&self) -> bool {
+        true
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.partitions);
         let partitions = self.partitions.iter_mut();

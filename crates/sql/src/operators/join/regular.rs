@@ -282,6 +282,10 @@ impl ByKey for Sides {
         }
     }
 
+    fn is_passive(&self) -> bool {
+        true
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.wide.iter_mut().for_each(|wide| wide.wide.renumber(keys));
         self.sides.iter_mut().try_for_each(|side| side.renumber(keys))

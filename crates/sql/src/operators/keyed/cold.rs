@@ -127,6 +127,10 @@ impl Cold {
         self.spilled.is_empty()
     }
 
+    pub(super) fn memory(&self) -> usize {
+        self.share.memory().limit()
+    }
+
     /// Brings back what there is of the keys of some rows.
     pub(super) fn fetch(
         &mut self,
@@ -283,11 +287,7 @@ impl Cold {
         for ids in by_change(first, used) {
             let row_bytes = self.put_away(state, states, used, &ids)?;
             self.copied = (row_bytes * kept as f64 / bytes.max(1) as f64).clamp(LEAST_COPIED, 1.0);
-            // They are here still.
-            used.note_gone(state.table_mut())?;
-            state.table_mut().remember_gone(false);
-            state.forget(&ids);
-            state.table_mut().remember_gone(used.turn > 0);
+            used.forget_quietly(state, &ids)?;
         }
         state.table_mut().compact();
         Ok(true)

@@ -8,11 +8,12 @@ use streamkeeper_dataflow::checkpoint::increment::Begun;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::store::{Captured, Parts, captured_parts};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, Cold};
-use super::{ByKey, Declared, Used};
+use super::{ByKey, Declared, GONE, Used, gone_fingerprint};
 use crate::operators::join::row_store::CapturedChunk;
 use crate::operators::keys::{HashKeys, NO_GROUP, key_columns};
 
@@ -94,7 +95,44 @@ impl<S: ByKey> Held<S> {
         self.state.add(at, rows)
     }
 
-    /// Forgets keys, wherever they are.
+    /// Adds what a checkpoint has, with its layers, of keys of which nothing is here. The next one may leave them out.
+    pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        let states = self.state.states()?;
+        self.take_in(&states, restored)?;
+        for layer in restored.layers() {
+            // What it has of a key takes the place of all that there was.
+            for keys in layer.rows::<RecordBatch>(GONE, &gone_fingerprint(&states))? {
+                self.forget(keys?.columns())?;
+            }
+            for declared in &states {
+                for rows in declared.read(layer)? {
+                    self.forget(&key_columns(&rows?, &declared.keys)?)?;
+                }
+            }
+            self.take_in(&states, layer)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the rows of a checkpoint, or of a layer of it.
+    fn take_in(&mut self, states: &[Declared], restored: &RestoredState) -> OperatorResult<()> {
+        let mut ids = Vec::new();
+        for (at, declared) in states.iter().enumerate() {
+            for rows in declared.read(restored)? {
+                let rows = rows?;
+                let (keys, count) = (key_columns(&rows, &declared.keys)?, rows.num_rows());
+                self.add(at, rows)?;
+                if self.used.has_turns() {
+                    // Keys that have changed may have had these ids.
+                    self.state.table().lookup(&keys, count, &mut ids)?;
+                    self.used.unchanged(&ids);
+                }
+            }
+        }
+        self.state.settle()
+    }
+
+    /// Forgets keys, wherever they are, as a layer of a checkpoint does: the next one is not told of it.
     pub(crate) fn forget(&mut self, keys: &[ArrayRef]) -> OperatorResult<()> {
         let Some(rows) = keys.first().map(|column| column.len()) else { return Ok(()) };
         self.fetch(keys, rows)?;
@@ -104,8 +142,7 @@ impl<S: ByKey> Held<S> {
         ids.sort_unstable();
         ids.dedup();
         ids.pop_if(|last| *last == NO_GROUP);
-        self.state.forget(&ids);
-        Ok(())
+        self.used.forget_quietly(&mut self.state, &ids)
     }
 
     /// Brings back keys of which something is due by `now`; false: there are none. There may be more.
@@ -153,6 +190,11 @@ impl<S: ByKey> Held<S> {
     /// How many rows are on disk, and the bytes of their files.
     pub(crate) fn on_disk(&self) -> (u64, u64) {
         self.cold.as_ref().map_or((0, 0), Cold::size)
+    }
+
+    /// How much memory all state of the process may take.
+    pub(super) fn memory(&self) -> usize {
+        self.cold.as_ref().map_or(usize::MAX, Cold::memory)
     }
 
     /// Whether all keys are in memory.

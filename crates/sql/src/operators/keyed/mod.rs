@@ -5,7 +5,7 @@
 //! while there is no room in memory.
 //!
 //! - [`held`]: what is in memory, and what is on disk; [`cold`]: the latter; [`due`]: when it has to come back
-//! - [`used`]: when keys were used last; [`layers`]: how checkpoints build on one another
+//! - [`used`]: when keys were used last; [`layers`]: how checkpoints build on one another; [`unread`]: what is still to be restored of one
 //! - [`panes`]: what is kept for a while only, and is dropped as a whole
 
 mod cold;
@@ -13,10 +13,11 @@ mod due;
 mod held;
 mod layers;
 mod panes;
+mod unread;
 mod used;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::datatypes::{Field, Schema, SchemaRef};
@@ -37,6 +38,7 @@ pub(crate) use self::cold::tell_of_disk;
 pub(crate) use self::held::Held;
 use self::layers::Layers;
 pub(crate) use self::panes::{Name, Panes};
+use self::unread::Unread;
 pub use self::used::Used;
 use super::aggregate::{Batches, Layout};
 use super::join::captured;
@@ -146,6 +148,11 @@ pub trait ByKey {
     fn expire(&mut self, state: usize, ids: &[u32]) {
         let _ = state;
         self.forget(ids);
+    }
+
+    /// Nothing happens to a key unless a row comes for it, so that rows may flow before all keys are restored.
+    fn is_passive(&self) -> bool {
+        false
     }
 
     /// Something waits for the key, so that it has to stay in memory.
@@ -285,12 +292,13 @@ pub struct Keyed<S> {
     share: KeyedShare,
     has_ended: bool,
     layers: Layers,
+    unread: Option<Unread>,
 }
 
 impl<S: ByKey> Keyed<S> {
     pub(super) fn of(state: S) -> Self {
         let (share, layers) = (KeyedShare::default(), Layers::default());
-        Self { held: Held::new(state), share, has_ended: false, layers }
+        Self { held: Held::new(state), share, has_ended: false, layers, unread: None }
     }
 
     /// Forgets what a state has of keys for which no row has come on its input in this time; 0: never.
@@ -340,12 +348,15 @@ impl<S: ByKey> Keyed<S> {
         Ok(())
     }
 
-    /// Adds the rows of a checkpoint, or of a layer of it.
-    fn take_in(&mut self, states: &[Declared], restored: &RestoredState) -> OperatorResult<()> {
-        for (at, declared) in states.iter().enumerate() {
-            declared.read(restored)?.try_for_each(|rows| self.held.add(at, rows?))?;
-        }
-        self.held.state.settle()
+    /// Restores the slices that `take` chooses of those that are not there yet.
+    fn read(
+        &mut self,
+        take: impl FnOnce(&mut Unread) -> OperatorResult<Vec<RestoredState>>,
+    ) -> OperatorResult<()> {
+        let Some(unread) = &mut self.unread else { return Ok(()) };
+        take(unread)?.iter().try_for_each(|slice| self.held.restore(slice))?;
+        self.unread.take_if(|unread| unread.has_ended());
+        Ok(())
     }
 }
 
@@ -355,21 +366,14 @@ impl<S: ByKey> KeyedStore for Keyed<S> {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        let states = self.held.state.states()?;
-        self.take_in(&states, restored)?;
-        for layer in restored.layers() {
-            // What it has of a key takes the place of all that there was.
-            for keys in layer.rows::<RecordBatch>(GONE, &gone_fingerprint(&states))? {
-                self.held.forget(keys?.columns())?;
-            }
-            for declared in &states {
-                for rows in declared.read(layer)? {
-                    self.held.forget(&key_columns(&rows?, &declared.keys)?)?;
-                }
-            }
-            self.take_in(&states, layer)?;
+        if self.held.state.is_passive() && self.has_layers() {
+            self.unread = Unread::new(restored, self.share.max_parallelism(), self.held.memory());
         }
-        Ok(())
+        match self.unread {
+            // State that does not fit the operator is refused at once.
+            Some(_) => self.held.restore(&restored.of(&(0..0))),
+            None => self.held.restore(restored),
+        }
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
@@ -460,6 +464,10 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        if self.unread.is_some() {
+            let keys = key_columns(&batch, self.held.state.key_columns(input))?;
+            self.read(|unread| unread.take_for(&keys, batch.num_rows()))?;
+        }
         self.held.on_batch(input, batch, out)?;
         let Held { state, used, .. } = &mut self.held;
         let table = state.table_mut();
@@ -494,7 +502,8 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.held.used.next().into_iter().chain(self.held.state.next_processing_time()).min()
+        let unread = self.unread.as_ref().map(Unread::due);
+        [self.held.used.next(), self.held.state.next_processing_time(), unread].into_iter().flatten().min()
     }
 
     fn on_processing_time(
@@ -502,6 +511,9 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
         now: Timestamp,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
+        let begun = Instant::now();
+        self.read(|unread| Ok(Vec::from_iter(unread.take_next())))?;
+        self.unread.iter_mut().for_each(|unread| unread.rest(now, begun.elapsed()));
         let Held { state, states, used, cold } = &mut self.held;
         for at in 0..states.len() {
             let expired = used.expired(at, now, || state.table().ids());
@@ -523,6 +535,7 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
     }
 
     fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        self.read(|unread| Ok(std::iter::from_fn(|| unread.take_next()).collect()))?;
         let has_layers = self.has_layers();
         let begun = self.layers.begin(checkpoint, has_layers);
         begun.map_or(Ok(()), |begun| self.held.begin(begun))?;

@@ -9,6 +9,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::time::Timestamp;
 
+use super::ByKey;
 use crate::operators::idle::Idle;
 use crate::operators::keys::GroupTable;
 
@@ -91,6 +92,16 @@ impl Used {
         self.turns.get(id as usize).copied().unwrap_or_default()
     }
 
+    /// Whether any key has been used behind the first turn.
+    pub(super) fn has_turns(&self) -> bool {
+        !self.turns.is_empty()
+    }
+
+    /// These keys are as the checkpoint has them that was restored.
+    pub(super) fn unchanged(&mut self, ids: &[u32]) {
+        note(&mut self.turns, ids, |_| 0);
+    }
+
     /// Whether a key was used behind a turn.
     pub(super) fn is_since(&self, turn: u32, id: u32) -> bool {
         self.turn_of(id) > turn
@@ -99,6 +110,15 @@ impl Used {
     /// Takes over which keys have been removed from the table, before that is made anew or a checkpoint is taken.
     pub(super) fn note_gone(&mut self, table: &mut GroupTable) -> OperatorResult<()> {
         self.gone.extend(table.take_gone()?.map(|keys| (self.turn, keys)));
+        Ok(())
+    }
+
+    /// Takes keys out of memory that are not gone for a checkpoint.
+    pub(super) fn forget_quietly(&mut self, state: &mut impl ByKey, ids: &[u32]) -> OperatorResult<()> {
+        self.note_gone(state.table_mut())?;
+        state.table_mut().remember_gone(false);
+        state.forget(ids);
+        state.table_mut().remember_gone(self.turn > 0);
         Ok(())
     }
 

@@ -359,6 +359,10 @@ impl ByKey for Partitions {
         self.held.rows.compact()
     }
 
+    fn is_passive(&self) -> bool {
+        true
+    }
+
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.aggregates.grow(self.sorted.len());
         self.aggregates.renumber(keys)?;

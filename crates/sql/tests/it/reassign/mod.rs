@@ -168,6 +168,7 @@ where
         let memory = &memories[seed as usize % 2];
         kept += run(&format!("{name}, seed {seed}"), seed, case, &make, memory);
     }
+    restart(&format!("{name}, restarted"), case, &make, &memories[1]);
     assert!(kept > SEEDS, "{name}: there was state to keep {kept} times");
 }
 
@@ -258,6 +259,35 @@ where
         }
     }
     kept
+}
+
+/// A subtask begins with its own checkpoint again and again. With so little memory it takes rows before it has read all of it, if it can, and builds the next
+/// one on it all the same.
+fn restart<O>(what: &str, case: &Case, make: impl Fn() -> O, memory: &Arc<StateMemory>)
+where
+    O: Operator<RecordBatch, RecordBatch> + 'static,
+{
+    let random = &mut Random(SEEDS);
+    let (mut live, mut now) = (vec![Vec::new(); case.inputs.len()], 0);
+    let (mut layers, mut whole) = (Vec::new(), Vec::new());
+    for generation in 0..2 * GENERATIONS {
+        let what = &format!("{what}, generation {generation}");
+        let task = Harness::restore_within(memory.clone(), make(), &layers, 0, 1).unwrap();
+        let other = Harness::restore(make(), &whole, 0, 1).unwrap();
+        let mut pairs = Pairs { tasks: vec![task], others: vec![other] };
+        for _ in 0..1 + random.below(3) {
+            now += STEP_MS;
+            pairs.step(case, random, &mut live, now, what);
+            if pairs.tasks[0].next_processing_time().is_some_and(|due| due < 0) {
+                pairs.tasks[0].processing_time(0).unwrap();
+            }
+        }
+        (layers, whole) = (pairs.tasks[0].checkpoint(true).unwrap(), pairs.others[0].snapshot().unwrap());
+        let [held, expected] = [&layers, &whole].map(|written| {
+            state(&Harness::restore(make(), written, 0, 1).unwrap().snapshot().unwrap(), case)
+        });
+        same(&held, &expected, what);
+    }
 }
 
 /// Name and fingerprint of a state, and its rows with their key groups.

@@ -14,7 +14,8 @@ fn a_top_n_keeps_its_rows() {
             let row = |random: &mut Random, _| {
                 format!("k{}|{}|{}", random.below(25), random.below(5), random.below(1000))
             };
-            let case = Case::new(vec![Input::new(columns(), changelog, &[0], row)]);
+            let inputs = vec![Input::new(columns(), changelog, &[0], row)];
+            let case = Case { numbered: Some("rank"), ..Case::new(inputs) };
             let name = format!("changelog {changelog}, newest first {newest_first}, ranks {output_rank}");
             check(&name, &case, || Rank::new(spec.clone()));
         }

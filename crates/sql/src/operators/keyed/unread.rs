@@ -1,0 +1,121 @@
+//! Large state of a checkpoint that has not been read yet, while rows flow already.
+//!
+//! It is read in slices of key groups: one for which a row has come at once, the others between two batches.
+//!
+//! Invariants: no row is processed before the slice of its key is there. Nothing is captured before all slices are, so that no checkpoint follows on one
+//! that is damaged.
+
+use std::ops::{Range, RangeInclusive};
+use std::time::{Duration, Instant};
+
+use arrow::array::ArrayRef;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::key_group::key_group;
+use streamkeeper_dataflow::state::RestoredState;
+use streamkeeper_dataflow::time::Timestamp;
+
+use crate::operators::keys::hash_columns;
+
+/// Less is read in a moment.
+const LARGE_BYTES: u64 = 32 << 20;
+
+/// However many key groups there are: to cut out a slice takes a look at each piece of the state.
+const MOST_SLICES: usize = 128;
+
+/// Between two slices that nobody has asked for, rows have this part of the time that the first has taken.
+const ROWS_PART: u32 = 8;
+
+pub(super) struct Unread {
+    restored: RestoredState,
+    max_parallelism: u16,
+    /// In their order.
+    slices: Vec<Range<u16>>,
+    /// When the next one is read though nobody has asked for it.
+    due: Timestamp,
+    begun: Instant,
+}
+
+impl Unread {
+    /// `None`: it is little, also beside the `memory` that state has, or cannot be read in slices.
+    pub(super) fn new(restored: &RestoredState, max_parallelism: u16, memory: usize) -> Option<Self> {
+        let pieces = restored.pieces();
+        let bytes: u64 = pieces.iter().map(|(_, bytes)| bytes).sum();
+        if bytes < LARGE_BYTES.min(memory as u64) {
+            return None;
+        }
+        let slices = Some(slices(&pieces)).filter(|slices| slices.len() > 1)?;
+        tracing::info!("{} MiB of state are restored while rows flow", bytes >> 20);
+        let (restored, due, begun) = (restored.clone(), Timestamp::MIN, Instant::now());
+        Some(Self { restored, max_parallelism, slices, due, begun })
+    }
+
+    /// Takes the slices that the keys of some rows are in.
+    pub(super) fn take_for(&mut self, keys: &[ArrayRef], rows: usize) -> OperatorResult<Vec<RestoredState>> {
+        let (mut hashes, mut is_asked) = (Vec::new(), vec![false; usize::from(self.max_parallelism)]);
+        hash_columns(keys, rows, &mut hashes)?;
+        hashes.iter().for_each(|hash| is_asked[usize::from(key_group(*hash, self.max_parallelism))] = true);
+        let asked =
+            self.slices.extract_if(.., |slice| slice.clone().any(|group| is_asked[usize::from(group)]));
+        Ok(asked.map(|slice| self.restored.of(&slice)).collect())
+    }
+
+    /// Takes any slice.
+    pub(super) fn take_next(&mut self) -> Option<RestoredState> {
+        self.slices.pop().map(|slice| self.restored.of(&slice))
+    }
+
+    /// When the next slice is to be taken.
+    pub(super) fn due(&self) -> Timestamp {
+        self.due
+    }
+
+    /// One that was begun at `now` has `taken` so long.
+    pub(super) fn rest(&mut self, now: Timestamp, taken: Duration) {
+        self.due = now.saturating_add((taken + taken / ROWS_PART).as_millis() as i64);
+    }
+
+    /// Whether all slices were taken, which is then told.
+    pub(super) fn has_ended(&self) -> bool {
+        if self.slices.is_empty() {
+            tracing::info!("all state is there after {:.1} s", self.begun.elapsed().as_secs_f64());
+        }
+        self.slices.is_empty()
+    }
+}
+
+/// Slices that have all of these pieces together, as narrow as they can be: a piece is read for each slice that it reaches into, and that may cost a
+/// quarter more than to read each once.
+fn slices(pieces: &[(RangeInclusive<u16>, u64)]) -> Vec<Range<u16>> {
+    let first = pieces.iter().map(|(groups, _)| usize::from(*groups.start())).min().unwrap_or(0);
+    let end = pieces.iter().map(|(groups, _)| usize::from(*groups.end()) + 1).max().unwrap_or(0);
+    let read_with = |width: usize| -> u64 {
+        let slice = |group: &u16| ((usize::from(*group) - first) / width) as u64;
+        pieces.iter().map(|(groups, bytes)| bytes * (slice(groups.end()) - slice(groups.start()) + 1)).sum()
+    };
+    let once = read_with(usize::MAX);
+    let mut width = (end - first).div_ceil(MOST_SLICES).max(1);
+    while read_with(width) > once + once / 4 {
+        width *= 2;
+    }
+    (first..end).step_by(width).map(|start| start as u16..end.min(start + width) as u16).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slices_are_as_narrow_as_the_pieces_allow() {
+        let of = |width: u16, groups: Range<u16>, bytes| {
+            groups.step_by(usize::from(width)).map(move |group| (group..=group + width - 1, bytes))
+        };
+        let narrow: Vec<_> = of(1, 64..128, 100).collect();
+        assert_eq!(slices(&narrow), (64..128).map(|group| group..group + 1).collect::<Vec<_>>());
+        assert_eq!(slices(&of(16, 0..32, 100).collect::<Vec<_>>()), [0..16, 16..32]);
+        // Layers have all key groups in one piece.
+        let layered: Vec<_> = narrow.into_iter().chain(of(64, 64..128, 600)).collect();
+        assert_eq!(slices(&layered), [64..96, 96..128]);
+        assert_eq!(slices(&of(1, 0..32_768, 1).collect::<Vec<_>>()).len(), MOST_SLICES);
+        assert_eq!(slices(&[]), []);
+    }
+}
