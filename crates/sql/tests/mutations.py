@@ -1,0 +1,21 @@
+#!/usr/bin/env python3
+"""Puts bugs into how keyed state is restored and written in layers, one at a time, and shows that the tests of this crate catch each.
+
+    mutations.py [--only REGEX] [--check]
+"""
+import os
+import sys
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../../tests"))
+from mutate import main
+
+# name, file, text, text in its place
+MUTATIONS = [
+    ("rows do not wait for the state of their keys", "mod.rs", "        if self.unread.is_some() {", "        if self.unread.is_some() && input > 9 {"),
+    ("a checkpoint lacks what was not read yet", "mod.rs", "std::iter::from_fn(|| unread.take_next()).collect()", "Vec::from_iter(unread.take_next())"),
+    ("a key that a layer brings anew counts as gone", "held.rs", "self.used.forget_quietly(&mut self.state, &ids)", "Ok(self.state.forget(&ids))"),
+    ("a key that goes to disk counts as gone", "cold.rs", "used.forget_quietly(state, &ids)?;", "state.forget(&ids);"),
+    ("a layer lacks the keys that are gone", "mod.rs", "held.used.gone_since(since);", "held.used.gone_since(since).take(0);"),
+]
+
+main("crates/sql/src/operators/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "--test", "it"], ["reassign"], timeout_s=300)
