@@ -22,9 +22,11 @@ use crate::time::{MIN_WATERMARK, Timestamp};
 const WATERMARK: &str = "watermark";
 /// Both names of its type that there are; the first is written.
 const WATERMARK_TYPES: [&str; 2] = ["i64", "BIGINT"];
-/// About so many rows are sorted into key groups at a time, of about so many bytes: their text is put together.
+/// About so many rows are sorted into key groups at a time, of about so many bytes. They are there three times meanwhile.
 const PASS_ROWS: usize = 1 << 18;
-const PASS_BYTES: usize = 1 << 24;
+const PASS_BYTES: usize = 1 << 22;
+/// No more are put together, where a key group is larger than a pass.
+const TOGETHER_BYTES: usize = 1 << 24;
 /// Rows that are written in one piece.
 const FRAME_ROWS: usize = 1 << 16;
 
@@ -82,20 +84,21 @@ pub fn captured<B: Batch>(
         let all = rows()?;
         let (rows, bytes) = (all.iter().map(B::num_rows).sum(), all.iter().map(B::num_bytes).sum());
         let passes = usize::div_ceil(rows, PASS_ROWS).max(usize::div_ceil(bytes, PASS_BYTES));
+        let mut passing = Passes { name, fingerprint, keys, max_parallelism, held: 0 };
         if passes <= 1 {
-            return write_pass(writer, (name, &fingerprint), &keys, all, max_parallelism);
+            return passing.write(writer, all);
         }
         // Each pass has all rows of some key groups, so that these are complete, and their rows in order.
         let passes = passes.min(usize::from(max_parallelism));
         let pass_of = |group: u32| group * passes as u32 / u32::from(max_parallelism);
         let mut parts = Vec::with_capacity(all.len());
         for batch in all {
-            let passes_of = key_groups(&keys, &batch, max_parallelism)?.into_iter().map(pass_of);
+            let passes_of = key_groups(&passing.keys, &batch, max_parallelism)?.into_iter().map(pass_of);
             parts.push(batch.each_part(passes_of.collect(), passes));
         }
         for _ in 0..passes {
             let pass = parts.iter_mut().filter_map(|parts| parts.next().flatten()).collect();
-            write_pass(writer, (name, &fingerprint), &keys, pass, max_parallelism)?;
+            passing.write(writer, pass)?;
         }
         Ok(())
     })
@@ -115,55 +118,63 @@ pub fn captured_parts<B: Batch>(
         if !writer.takes_keyed() {
             return Ok(());
         }
-        let mut held = 0;
-        parts(&mut |rows| {
-            held += rows.num_bytes();
-            write_pass(writer, (name, &fingerprint), &keys, vec![rows], max_parallelism)?;
-            if held < PART_BYTES {
-                return Ok(());
-            }
-            held = 0;
-            writer.complete(name)
-        })
+        let mut passing = Passes { name, fingerprint, keys, max_parallelism, held: 0 };
+        parts(&mut |rows| passing.write(writer, vec![rows]))
     })
 }
 
-/// Writes all that there is of some key groups.
-fn write_pass<B: Batch>(
-    writer: &mut StateWriter<'_>,
-    (name, fingerprint): (&str, &str),
-    keys: &impl KeySelector<B>,
-    rows: Vec<B>,
+/// A state that is written pass by pass.
+struct Passes<K> {
+    name: &'static str,
+    fingerprint: String,
+    keys: K,
     max_parallelism: u16,
-) -> OperatorResult<()> {
-    let mut rest = rows.into_iter().peekable();
-    let (mut is_first, mut held) = (true, 0);
-    while let Some(first) = rest.next() {
-        // One key group may have more text than can be put together.
-        let mut bytes = first.num_bytes();
-        let mut together = vec![first];
-        while let Some(next) = rest.next_if(|next| bytes + next.num_bytes() <= 2 * PASS_BYTES) {
-            bytes += next.num_bytes();
-            together.push(next);
-        }
-        let is_only = std::mem::take(&mut is_first) && rest.peek().is_none();
-        let all = B::concat(together)?;
-        let groups = key_groups(keys, &all, max_parallelism)?;
-        for (group, part) in (0u16..).zip(all.each_part(groups, usize::from(max_parallelism))) {
-            let Some(part) = part else { continue };
-            for start in (0..part.num_rows()).step_by(FRAME_ROWS) {
-                let (mut bytes, rows) = (Vec::new(), FRAME_ROWS.min(part.num_rows() - start));
-                part.slice(start, rows).encode(&mut bytes)?;
-                held += bytes.len();
-                writer.keyed_rows(name, fingerprint, group, rows, bytes);
+    /// Bytes that the writer has of it, and has not stored yet.
+    held: usize,
+}
+
+impl<K> Passes<K> {
+    /// Writes all that there is of some key groups.
+    fn write<B: Batch>(&mut self, writer: &mut StateWriter<'_>, rows: Vec<B>) -> OperatorResult<()>
+    where
+        K: KeySelector<B>,
+    {
+        let mut rest = rows.into_iter().peekable();
+        let mut is_first = true;
+        while let Some(first) = rest.next() {
+            // One key group may have more text than can be put together.
+            let mut bytes = first.num_bytes();
+            let mut together = vec![first];
+            while let Some(next) = rest.next_if(|next| bytes + next.num_bytes() <= TOGETHER_BYTES) {
+                bytes += next.num_bytes();
+                together.push(next);
             }
-            if is_only && held >= PART_BYTES {
-                writer.complete(name)?;
-                held = 0;
+            let is_only = std::mem::take(&mut is_first) && rest.peek().is_none();
+            let all = B::concat(together)?;
+            let groups = key_groups(&self.keys, &all, self.max_parallelism)?;
+            for (group, part) in (0u16..).zip(all.each_part(groups, usize::from(self.max_parallelism))) {
+                let Some(part) = part else { continue };
+                for start in (0..part.num_rows()).step_by(FRAME_ROWS) {
+                    let (mut bytes, rows) = (Vec::new(), FRAME_ROWS.min(part.num_rows() - start));
+                    part.slice(start, rows).encode(&mut bytes)?;
+                    self.held += bytes.len();
+                    writer.keyed_rows(self.name, &self.fingerprint, group, rows, bytes);
+                }
+                if is_only {
+                    self.store_if_large(writer)?;
+                }
             }
         }
+        self.store_if_large(writer)
     }
-    if held >= PART_BYTES { writer.complete(name) } else { Ok(()) }
+
+    fn store_if_large(&mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
+        if self.held < PART_BYTES {
+            return Ok(());
+        }
+        self.held = 0;
+        writer.complete(self.name)
+    }
 }
 
 /// Rows on disk, which several states of an operator may have there together.
