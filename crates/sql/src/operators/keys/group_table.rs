@@ -502,16 +502,11 @@ impl GroupTable {
             Store::Bytes { bytes, null } => {
                 let is_null = |id: &u32| Some(*id) == *null || Some(*id) == self.gone_null;
                 let values = ids.iter().map(|id| (!is_null(id)).then(|| bytes.get(*id)));
+                let values: BinaryArray = values.collect();
                 if self.types[0] == ArrowType::Binary {
-                    vec![Arc::new(values.collect::<BinaryArray>())]
+                    vec![Arc::new(values)]
                 } else {
-                    let text = |bytes| {
-                        std::str::from_utf8(bytes)
-                            .map_err(|_| OperatorError::fatal("a key of type STRING is not valid UTF-8"))
-                    };
-                    let values =
-                        values.map(|v| v.map(text).transpose()).collect::<OperatorResult<Vec<_>>>()?;
-                    vec![Arc::new(StringArray::from(values))]
+                    vec![Arc::new(StringArray::try_from_binary(values)?)]
                 }
             }
             Store::Rows { converter, .. } if ids.is_empty() => {
