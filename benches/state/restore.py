@@ -3,8 +3,8 @@
 
     FLINK_HOME=/opt/flink restore.py BINARY [--keys 1000000] [--bytes 10000] [--memory 512m]
 
-Each key keeps a random text of so many bytes. The job is restored twice: with a few rows for one key, and with a backlog whose first batch has keys of all key
-groups, so that all state has to be there. The time is from the start of the process. It needs room on the disk for three times the state.
+Each key keeps a random text of so many bytes. The job is restored twice: with a few rows for two keys, and with a backlog whose first batch has keys of all key
+groups, so that all state has to be there. The time is from the start of the process. It needs room on the disk for four times the state.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ INSERT INTO told SELECT k, t FROM (
 """
 
 
-def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> tuple[int, list[float]]:
-    """The bytes of the checkpoint, and the seconds to the first row of one key and of a backlog."""
+def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> list[float]:
+    """The seconds to the first row of two keys and of a backlog."""
     script = directory / "query.sql"
     (directory / "local").mkdir()
     text = partial(SCRIPT.format, directory=directory, memory=args.memory, keys=args.keys, bytes=args.bytes)
-    script.write_text(text(rate=20, least=0))
+    script.write_text(text(rate=20, least=-1))
     arguments = command(args.binary, flink, script)
     with until("full", arguments, directory):
         # The next one may have begun before the last row.
@@ -54,9 +54,8 @@ def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> tup
         time.sleep(2)
     recovery = f"SET 'execution.state-recovery.path' = 'file://{latest(directory)[1]}';" if flink else ""
     arguments += [] if flink else ["--from-checkpoint", str(directory / "checkpoints")]
-    size = sum(path.stat().st_size for path in directory.glob("checkpoints/**/*") if path.is_file())
     seconds = []
-    for rate, least in [(20, 0), (1_000_000, -2000)]:
+    for rate, least in [(20, -1), (1_000_000, -2000)]:
         script.write_text(recovery + text(rate=rate, least=least))
         began = time.monotonic()
         # An update, since key 0 was there before.
@@ -64,7 +63,7 @@ def measure(args: argparse.Namespace, flink: str | None, directory: Path) -> tup
             seconds.append(time.monotonic() - began)
             if "+I[0," in (directory / "output").read_text():
                 sys.exit("the state was not restored")
-    return size, seconds
+    return seconds
 
 
 def main() -> None:
@@ -78,8 +77,8 @@ def main() -> None:
     home = os.environ.get("FLINK_HOME")
     for name, flink in [("Streamkeeper", None), *([("Flink", home)] if home else [])]:
         with tempfile.TemporaryDirectory(dir=args.directory) as directory:
-            size, (few, backlog) = measure(args, flink, Path(directory))
-        print(f"{name:<14}{size / 1e9:6.1f} GB, the first row after {few:.1f} s, of a backlog after {backlog:.1f} s", flush=True)
+            few, backlog = measure(args, flink, Path(directory))
+        print(f"{name:<14}{args.keys * args.bytes / 1e9:6.1f} GB, the first row after {few:.1f} s, of a backlog after {backlog:.1f} s", flush=True)
 
 
 if __name__ == "__main__":

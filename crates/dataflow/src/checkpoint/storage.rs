@@ -295,7 +295,7 @@ impl CheckpointStorage {
     /// When any part of it is missing or damaged.
     pub fn verify(&self, manifest: &Manifest) -> Result<(), Error> {
         if manifest.states.iter().map(|entry| entry.length).sum::<u64>() <= MAX_VERIFIED_BYTES {
-            return self.read(manifest.checkpoint).map(drop);
+            return self.parts(manifest, |_| true).try_for_each(|part| part.map(drop));
         }
         let mut ends: BTreeMap<&str, u64> = BTreeMap::new();
         for entry in &manifest.states {
@@ -391,18 +391,18 @@ impl CheckpointStorage {
 
     /// Reads parts of one object when it is asked to.
     fn reading(self: Arc<Self>, entries: Vec<StateEntry>) -> ReadParts {
-        let read = move |wanted: &[usize]| {
+        Arc::new(move |wanted: &[usize]| {
             let wanted: Vec<&StateEntry> = wanted.iter().map(|at| &entries[*at]).collect();
-            let parts = self.get_parts(&entries[0].object, &wanted)?;
-            let parts = parts.ok_or_else(|| self.state_error(&entries[0], "the file is gone".into()))?;
+            let gone = || self.state_error(&entries[0], "the file is gone".into());
+            let parts = self.get_parts(&entries[0].object, &wanted).and_then(|parts| parts.ok_or_else(gone));
             let mut frames = Vec::new();
-            for (entry, bytes) in wanted.into_iter().zip(parts) {
-                let bytes = self.checked(entry, bytes)?;
-                frames.extend(decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason))?);
+            for (entry, bytes) in wanted.into_iter().zip(parts.map_err(OperatorError::recoverable)?) {
+                let decode = |bytes| decode_frames(&bytes).map_err(|reason| self.state_error(entry, reason));
+                // A restart would find the same damage.
+                frames.extend(self.checked(entry, bytes).and_then(decode).map_err(OperatorError::fatal)?);
             }
-            Ok::<_, Error>(frames)
-        };
-        Arc::new(move |wanted| read(wanted).map_err(OperatorError::recoverable))
+            Ok(frames)
+        })
     }
 
     /// The bytes of a part, if they are those that were written.

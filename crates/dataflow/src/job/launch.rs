@@ -95,7 +95,7 @@ fn keep(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Err
 /// What a checkpoint consists of, if it is all there. The tasks read its state.
 fn whole(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<Restored, Error> {
     let manifest = storage.manifest(checkpoint)?;
-    storage.parts(&manifest, |_| true).try_for_each(|part| part.map(drop))?;
+    storage.verify(&manifest)?;
     Ok(Restored { manifest, segments: Arc::default() })
 }
 

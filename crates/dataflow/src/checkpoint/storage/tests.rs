@@ -41,6 +41,32 @@ fn only_what_is_wanted_is_read() {
 }
 
 #[test]
+fn damage_of_what_is_read_later_fails_the_job_and_a_file_that_is_gone_may_come_back() {
+    let directory = tempfile::tempdir().expect("temp dir");
+    let storage = Arc::new(CheckpointStorage::directory(directory.path(), "l").expect("a directory"));
+    let write: SnapshotFn = Box::new(|writer| {
+        (0..3).for_each(|group| writer.keyed("rows", "f", group, vec![0; PART_BYTES]));
+        Ok(())
+    });
+    let states = storage.write_state(1, "w", vec![("op".into(), write)]).expect("written");
+    storage.write_manifest(&Manifest { checkpoint: 1, states, ..manifest() }).expect("written");
+    let object = directory.path().join("l/chk-1/state-w");
+    let mut bytes = std::fs::read(&object).expect("written");
+    bytes[100] ^= 1;
+    std::fs::write(&object, &bytes).expect("written");
+    let opened = storage.read_parts(1, |_| true, Some(&storage)).expect("nothing is read yet");
+    let restored = RestoredState::share(opened.segments.iter(), 0, 1, |_| true).expect("one layout");
+    let read = |groups| -> OperatorResult<Vec<u16>> {
+        restored.of(&groups).keyed("rows", "f")?.map(|frame| Ok(frame?.0)).collect()
+    };
+    assert_eq!(read(1..3), Ok(vec![1, 2]));
+    let damaged = read(0..1).expect_err("damaged");
+    assert!(!damaged.is_recoverable() && damaged.to_string().contains("chk-1/state-w"), "{damaged}");
+    std::fs::remove_file(&object).expect("written");
+    assert!(read(1..2).expect_err("gone").is_recoverable());
+}
+
+#[test]
 fn large_state_is_stored_while_it_is_written_and_its_key_groups_stay_whole() {
     struct ByKey;
     type Texts = Records<(i64, String)>;
