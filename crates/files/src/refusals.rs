@@ -73,6 +73,11 @@ pub(crate) fn said(answer: &str) -> Option<String> {
     Some(text(answer, "Message").map_or_else(|| code.clone(), |message| format!("{message} ({code})")))
 }
 
+/// Whether other credentials may help against what a server has [`said`].
+pub(crate) fn is_of_credentials(said: &str) -> bool {
+    CURES.iter().any(|(code, cure)| *cure != Cure::Again && said.trim_end_matches(')').ends_with(code))
+}
+
 /// The text of the first element of this name.
 pub(crate) fn text(xml: &str, name: &str) -> Option<String> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;

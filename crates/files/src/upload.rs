@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use object_store::ObjectStore;
 use object_store::aws::AmazonS3;
 use object_store::client::HttpRequestBody;
 use object_store::multipart::{MultipartStore, PartId};
@@ -17,7 +18,7 @@ use streamkeeper_net::blocking::begin;
 
 use crate::bucket::{ask, bucket, received, wait};
 use crate::path::beside;
-use crate::refusals::text;
+use crate::refusals::{is_of_credentials, text};
 
 /// The size of a part: S3 takes 10,000, each of at least 5 MiB but for the last.
 const PART_BYTES: usize = 8 << 20;
@@ -173,11 +174,22 @@ pub fn unfinished(directory: &Path) -> io::Result<Vec<Unfinished>> {
         if let Some((key, upload)) = after {
             query.extend([("key-marker".to_owned(), key), ("upload-id-marker".to_owned(), upload)]);
         }
-        let (store, options) = (store.clone(), SignedUrlOptions::new().with_query(query));
-        let url = wait(async move {
-            store.signed_url_opts(Method::GET, &Key::ROOT, Duration::from_secs(300), &options).await
-        })?;
-        let page = ask(url.as_str(), HttpRequestBody::empty())?;
+        let ask_for_page = || {
+            let (store, options) = (store.clone(), SignedUrlOptions::new().with_query(query.clone()));
+            let url = wait(async move {
+                store.signed_url_opts(Method::GET, &Key::ROOT, Duration::from_secs(300), &options).await
+            })?;
+            ask(url.as_str(), HttpRequestBody::empty())
+        };
+        let page = match ask_for_page() {
+            Err(refusal) if is_of_credentials(&refusal.to_string()) => {
+                // Only a request of the store's own renews them. Its answer does not matter: the next one tells what is wrong.
+                let (store, nothing) = (store.clone(), Key::from(format!("{prefix}.uploads")));
+                drop(wait(async move { store.list_with_delimiter(Some(&nothing)).await }));
+                ask_for_page()?
+            }
+            page => page?,
+        };
         let uploads = page.split("<Upload>").skip(1).filter_map(|upload| {
             Some(Unfinished {
                 path: beside(directory, &text(upload, "Key")?),

@@ -140,7 +140,7 @@ mod tests {
         match find(&settings(set), "b", "eu-west-1", &environment).map_err(|error| error.to_string())? {
             Source::Known(known) => Ok(format!("{}:{}:{:?}", known.key_id, known.secret_key, known.token)),
             Source::Temporary(credentials) => {
-                let Origin::Profile(profile) = &credentials.origin else {
+                let Origin::Profile(profile) = &*credentials.origin else {
                     return Ok(format!("{credentials:?}"));
                 };
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

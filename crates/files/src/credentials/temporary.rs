@@ -15,7 +15,7 @@ use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use serde_json::Value;
 use streamkeeper_net::answer::{Answer, Meaning};
-use streamkeeper_net::blocking::{Body, Request, Uri};
+use streamkeeper_net::blocking::{Body, Request, Uri, spawn};
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use streamkeeper_net::form::encoded;
 use tokio::sync::Mutex;
@@ -198,8 +198,8 @@ fn of_xml(answer: &str) -> Option<Found> {
 
 /// Credentials that are had anew before they end, and when they are refused.
 pub(crate) struct Temporary {
-    pub(super) origin: Origin,
-    client: Client<Body>,
+    pub(super) origin: Arc<Origin>,
+    client: Arc<Client<Body>>,
     last: std::sync::Mutex<Option<Last>>,
     /// Whoever has it gets new ones.
     renews: Mutex<()>,
@@ -208,7 +208,7 @@ pub(crate) struct Temporary {
 /// Without what is secret.
 impl std::fmt::Debug for Temporary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let origin = match &self.origin {
+        let origin = match &*self.origin {
             Origin::Profile(profile) => &profile.name,
             Origin::Container { url, .. } => url,
             Origin::WebIdentity { role, .. } => role,
@@ -226,8 +226,14 @@ struct Last {
 
 impl Temporary {
     pub(super) fn new(origin: Origin, authorities: Option<PathBuf>) -> Self {
-        let client = Client::new(ClientSettings::new(PATIENCE, trusting(authorities)));
-        Self { origin, client, last: std::sync::Mutex::default(), renews: Mutex::default() }
+        let client = Arc::new(Client::new(ClientSettings::new(PATIENCE, trusting(authorities))));
+        Self { origin: Arc::new(origin), client, last: std::sync::Mutex::default(), renews: Mutex::default() }
+    }
+
+    /// On the threads for requests: who asks may have a runtime without sockets, as checkpoints do.
+    async fn find(&self) -> io::Result<Found> {
+        let (origin, client) = (self.origin.clone(), self.client.clone());
+        spawn(async move { origin.find(&client).await })?.await.map_err(io::Error::other)?
     }
 
     /// What to sign with. `refused`: whether a server has refused these.
@@ -255,7 +261,7 @@ impl Temporary {
         if let Some(credential) = known(EARLY) {
             return Ok(credential);
         }
-        let next = match (self.origin.find(&self.client).await, last()) {
+        let next = match (self.find().await, last()) {
             (Ok((credential, ends)), _) => {
                 Last { credential: Arc::new(credential), ends, asked: Instant::now() }
             }
@@ -294,7 +300,8 @@ mod tests {
     }
 
     fn current(credentials: &Temporary, refused: bool) -> io::Result<String> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        // Without sockets.
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime
             .block_on(credentials.current(&|_| refused))
             .map(|found| format!("{found:?} {}", found.secret_key))

@@ -24,6 +24,7 @@ import sys
 import tempfile
 import threading
 import time
+import urllib.parse
 import zipfile
 
 import boto3
@@ -219,6 +220,7 @@ class Refusing(http.server.ThreadingHTTPServer):
     def __init__(self, s3, refusals=(), is_allowed=lambda method, key: True):
         super().__init__(("127.0.0.1", server.free_port()), Refuser)
         self.s3, self.refusals, self.is_allowed, self.seen, self.given = s3, refusals, is_allowed, {}, 0
+        self.has_listed = False
         self.endpoint = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -227,6 +229,12 @@ class Refusing(http.server.ThreadingHTTPServer):
         key = signature.partition("Credential=")[2].partition("/")[0]
         if not self.is_allowed(method, key):
             return (403, "AccessDenied")
+        # The job has to restart once. Then it lists its uploads by a signed URL, and finds its credentials expired.
+        if self.given and not self.has_listed:
+            if method == "PUT" and path.endswith("_metadata"):
+                return (403, "AccessDenied")
+            if method == "GET" and "uploads" in path:
+                self.given, self.has_listed = self.given + 1, True
         if self.given and key != f"key{self.given}":
             return (400, "ExpiredToken")
         if self.refusals and (method, path) not in self.seen:
@@ -253,7 +261,7 @@ class Refuser(http.server.BaseHTTPRequestHandler):
             answer = {"AccessKeyId": f"key{self.server.given}", "SecretAccessKey": "s", "Token": "t", "Expiration": end.isoformat()}
             answer = json.dumps(answer).encode()
             return self.answer(200, {"content-length": len(answer)}, answer)
-        if refusal := self.server.refusal(self.command, self.path, self.headers.get("authorization", "")):
+        if refusal := self.server.refusal(self.command, self.path, self.headers.get("authorization") or urllib.parse.unquote(self.path)):
             status, code = refusal
             text = b"" if self.command == "HEAD" else f"<Error><Code>{code}</Code><Message>not now</Message></Error>".encode()
             late = 3600 if code == "RequestTimeTooSkewed" else 0
@@ -307,6 +315,7 @@ def refused(tour):
         done = tour.run(script, **(copy("expired", container.endpoint)[1] | keys))
         check(done.returncode == 0, done.stderr)
         check(sorted(map(int, tour.s3.lines("expired/"))) == list(range(3000)), "rows are missing, or there more than once")
+        check(container.has_listed, "no uploads were listed")
         check(container.given > 5, f"credentials were given or expired {container.given} times")
     finally:
         ending.set()
