@@ -185,9 +185,12 @@ impl CsvDecoder {
         }
         let delimiter = self.options.delimiter;
         let count = self.width;
-        for index in 0..count {
-            let column = self.columns[index].as_mut();
-            let fast = self.fast.field(column, bytes, at, self.options.null_literal.as_deref());
+        let mut index = 0;
+        while index < count {
+            let (columns, null_literal) =
+                (&mut self.columns[index..count], self.options.null_literal.as_deref());
+            let (before, begin, fast) = self.fast.fields(columns, bytes, at, null_literal);
+            (index, at) = (index + before, begin);
             let end = match fast {
                 Some(end) => end,
                 None => match self.field(bytes, start, at, index, eof)? {
@@ -204,7 +207,7 @@ impl CsvDecoder {
                     }
                     return Ok(record);
                 }
-                at = end + 1;
+                (index, at) = (index + 1, end + 1);
                 continue;
             }
             let Some(next) = self.line_end(bytes, end, eof) else { return Ok(Record::Incomplete) };

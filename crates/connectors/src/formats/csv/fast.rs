@@ -49,10 +49,31 @@ impl Fast {
         self.ends.restart();
     }
 
+    /// Parses the fields from `at` on into these columns, up to the last column, a field that no delimiter follows, or one that needs the slow path. Returns
+    /// how many fields come before that one, where it begins, and what [`Fast::field`] says of it.
+    // By itself the loop has the registers, which it would otherwise share with all that is rare in a record.
+    #[inline(never)]
+    pub(super) fn fields(
+        &mut self,
+        columns: &mut [Option<Column>],
+        bytes: &[u8],
+        mut at: usize,
+        null_literal: Option<&[u8]>,
+    ) -> (usize, usize, Option<usize>) {
+        let count = columns.len();
+        for (index, column) in columns.iter_mut().enumerate() {
+            match self.field(column.as_mut(), bytes, at, null_literal) {
+                Some(end) if index + 1 < count && bytes.get(end) == Some(&self.delimiter) => at = end + 1,
+                end => return (index, at, end),
+            }
+        }
+        (count, at, None)
+    }
+
     /// Parses the field at `at` into its column (`None` is skipped), and returns where it ends; `None`: nothing was
     /// appended, take the slow path.
     #[inline(always)]
-    pub(super) fn field(
+    fn field(
         &mut self,
         column: Option<&mut Column>,
         bytes: &[u8],
