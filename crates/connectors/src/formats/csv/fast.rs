@@ -129,6 +129,9 @@ fn ends_field(byte: u8, delimiter: u8) -> bool {
 #[inline(always)]
 fn fast_integer(bytes: &[u8], at: usize, delimiter: u8) -> Option<(i64, usize)> {
     let field = bytes.get(at..)?;
+    if let Some((value, length)) = field.first_chunk().and_then(|field| short_integer(field, delimiter)) {
+        return Some((value, at + length));
+    }
     let negative = *field.first()? == b'-';
     let digits = &field[usize::from(negative)..];
     let mut value = 0i64;
@@ -151,6 +154,30 @@ fn fast_integer(bytes: &[u8], at: usize, delimiter: u8) -> Option<(i64, usize)> 
     None
 }
 
+/// A number of up to eight digits that begins some bytes, and how many these are. A loop over them would have to guess where it ends.
+#[inline(always)]
+fn short_integer(field: &[u8; 9], delimiter: u8) -> Option<(i64, usize)> {
+    const EACH: u64 = u64::from_le_bytes([1; 8]);
+    let digits = u64::from_le_bytes(*field.first_chunk()?) ^ (EACH * u64::from(b'0'));
+    // The highest bit of each byte above 9. What one of them carries over is behind the first.
+    let others = (digits.wrapping_add(EACH * 0x76) | digits) & (EACH * 0x80);
+    let length = others.trailing_zeros() as usize / 8;
+    if length == 0 || !ends_field(field[length], delimiter) || (field[0] == b'0' && length > 1) {
+        return None;
+    }
+    // Zeros come before them; then each two neighbours become one number, three times.
+    let digits = digits << (64 - 8 * length);
+    let pairs = (digits * 10 + (digits >> 8)) & 0x00FF_00FF_00FF_00FF;
+    let fours = (pairs * 100 + (pairs >> 16)) & 0x0000_FFFF_0000_FFFF;
+    Some((((fours & 0xFFFF) * 10_000 + (fours >> 32)) as i64, length))
+}
+
+#[inline(always)]
+fn two_digits(field: &[u8; 20], at: usize) -> Option<i64> {
+    let (tens, ones) = (field[at].wrapping_sub(b'0'), field[at + 1].wrapping_sub(b'0'));
+    (tens <= 9 && ones <= 9).then_some(i64::from(tens) * 10 + i64::from(ones))
+}
+
 /// `yyyy-MM-dd HH:mm:ss`, with up to nine digits of fraction.
 #[inline(always)]
 fn fast_timestamp(
@@ -169,12 +196,7 @@ fn fast_timestamp(
     if field[10] != b' ' || field[13] != b':' || field[16] != b':' {
         return None;
     }
-    let digits =
-        [field[11], field[12], field[14], field[15], field[17], field[18]].map(|b| b.wrapping_sub(b'0'));
-    if digits.iter().any(|d| *d > 9) {
-        return None;
-    }
-    let [hour, minute, second] = [0, 2, 4].map(|i| i64::from(digits[i]) * 10 + i64::from(digits[i + 1]));
+    let (hour, minute, second) = (two_digits(field, 11)?, two_digits(field, 14)?, two_digits(field, 17)?);
     if hour > 23 || minute > 59 || second > 59 {
         return None;
     }
@@ -202,4 +224,24 @@ fn fast_timestamp(
         fraction += i64::from(digit) * unit;
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_is_the_same_with_few_and_with_many_bytes_behind_it() {
+        let numbers =
+            (1..=18).flat_map(|length| ["9".repeat(length), "102345678901234567"[..length].to_owned()]);
+        for text in numbers.chain(["0", "-5", "-12345678"].map(String::from)) {
+            for end in [",", "\n", ",9999999999", "\r\nüüüüü"] {
+                let expected = text.parse().ok().map(|value| (value, 1 + text.len()));
+                assert_eq!(fast_integer(format!(",{text}{end}").as_bytes(), 1, b','), expected, "{text}");
+            }
+        }
+        for text in ["", "007", "00", "1.5", "12/", "12:", "1ü", "ü", "+1", " 1", "12345678x"] {
+            assert_eq!(fast_integer(format!("{text},1234567890").as_bytes(), 0, b','), None, "{text}");
+        }
+    }
 }
