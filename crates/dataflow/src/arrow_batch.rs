@@ -1,12 +1,18 @@
 //! Arrow's `RecordBatch` as a [`Batch`].
 
-use arrow::array::{RecordBatch, UInt32Array};
-use arrow::compute::{concat_batches, take_record_batch};
+use std::hint::black_box;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, RecordBatchOptions, StringArray, UInt32Array};
+use arrow::buffer::OffsetBuffer;
+use arrow::compute::{concat_batches, interleave, take_record_batch};
+use arrow::datatypes::DataType;
+use arrow::error::ArrowError;
 use arrow::ipc::{reader::StreamReader, writer::StreamWriter};
 
-use crate::arrow_codec;
 use crate::batch::{Batch, Rows};
 use crate::error::OperatorError;
+use crate::{arrow_codec, read_ahead};
 
 impl Rows for RecordBatch {
     fn num_rows(&self) -> usize {
@@ -47,10 +53,18 @@ impl Batch for RecordBatch {
         rows_of_parts(targets, parts).into_iter().map(|rows| part(&self, rows)).collect()
     }
 
-    fn each_part(self, targets: Vec<u32>, parts: usize) -> impl Iterator<Item = Option<Self>> {
-        let rows = rows_of_parts(&targets, parts);
-        drop(targets);
-        rows.into_iter().map(move |rows| part(&self, rows))
+    fn gather(batches: &[&Self], rows: &[(usize, usize)]) -> Result<Self, OperatorError> {
+        let first = batches.first().ok_or_else(|| OperatorError::fatal("rows of no batches"))?;
+        let column = |(at, column): (usize, &ArrayRef)| {
+            let arrays: Vec<&dyn Array> = batches.iter().map(|batch| batch.column(at).as_ref()).collect();
+            match column.data_type() {
+                DataType::Utf8 if arrays.iter().all(|texts| texts.null_count() == 0) => texts(&arrays, rows),
+                _ => Ok(interleave(&arrays, rows)?),
+            }
+        };
+        let columns = first.columns().iter().enumerate().map(column).collect::<Result<_, _>>()?;
+        let options = RecordBatchOptions::new().with_row_count(Some(rows.len()));
+        Ok(Self::try_new_with_options(first.schema(), columns, &options)?)
     }
 
     fn encode(&self, into: &mut Vec<u8>) -> Result<(), OperatorError> {
@@ -66,6 +80,23 @@ impl Batch for RecordBatch {
             _ => Err(OperatorError::fatal("an encoded batch must hold exactly one record batch")),
         }
     }
+}
+
+/// As `interleave` of texts without NULL, but it does not wait for one after the other where they lie far apart.
+fn texts(arrays: &[&dyn Array], rows: &[(usize, usize)]) -> Result<ArrayRef, OperatorError> {
+    let arrays: Vec<&StringArray> = arrays.iter().map(|texts| texts.as_string()).collect();
+    let texts: Vec<&[u8]> = rows.iter().map(|(array, row)| arrays[*array].value(*row).as_bytes()).collect();
+    let length: usize = texts.iter().map(|text| text.len()).sum();
+    i32::try_from(length).map_err(|_| ArrowError::OffsetOverflowError(length))?;
+    let mut bytes = Vec::with_capacity(length);
+    for texts in texts.chunks(read_ahead::ROWS) {
+        for text in texts {
+            black_box((text.first().copied(), text.last().copied()));
+        }
+        texts.iter().for_each(|text| bytes.extend_from_slice(text));
+    }
+    let ends = OffsetBuffer::from_lengths(texts.iter().map(|text| text.len()));
+    Ok(Arc::new(StringArray::try_new(ends, bytes.into(), None)?))
 }
 
 /// Which rows go to each part.

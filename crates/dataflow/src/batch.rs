@@ -47,9 +47,17 @@ pub trait Batch: Rows + Clone + Send {
     /// Row `i` goes to part `targets[i]` (`< parts`), keeping order. Empty parts are `None`.
     fn partition(self, targets: &[u32], parts: usize) -> Vec<Option<Self>>;
 
-    /// The parts of [`Batch::partition`] one after the other. Where that saves memory, each is made when it is asked for.
+    /// The parts of [`Batch::partition`] one after the other.
     fn each_part(self, targets: Vec<u32>, parts: usize) -> impl Iterator<Item = Option<Self>> {
         self.partition(&targets, parts).into_iter()
+    }
+
+    /// One batch of some `rows`, each the number of one of `batches` and of a row there; `rows` is not empty.
+    ///
+    /// # Errors
+    /// When the rows do not fit one batch.
+    fn gather(batches: &[&Self], rows: &[(usize, usize)]) -> Result<Self, OperatorError> {
+        Self::concat(rows.iter().map(|(batch, row)| batches[*batch].slice(*row, 1)).collect())
     }
 
     /// Appends the batch in a self-contained form that [`Batch::decode`] reads.

@@ -10,7 +10,7 @@
 //! - [`print`](mod@print): standard output, and a copy of it
 //! - [`results`]: the rows of a query, for a client that fetches them; [`queryable`]: state that others read by its name
 //! - [`live_config`]: what may change under a running job, at a barrier
-//! - [`spill`]: state that has no room in memory
+//! - [`spill`]: state that has no room in memory; [`read_ahead`]: state that has none in the processor's caches
 //! - [`store`]: the contract for keyed state; [`state`]: what an operator hands to a checkpoint and gets back from one
 mod alarm;
 mod arrow_batch;
@@ -42,6 +42,7 @@ mod output;
 pub mod own_metrics;
 pub mod print;
 pub mod queryable;
+pub mod read_ahead;
 pub mod renumbering;
 pub mod restart;
 pub mod results;

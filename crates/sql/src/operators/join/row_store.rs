@@ -11,6 +11,7 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int32Type, Sc
 use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::store::Picked;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 /// Stands for a row of NULLs.
@@ -65,6 +66,7 @@ pub struct CapturedChunk {
     batch: RecordBatch,
     /// The live rows; `None`: all.
     rows: Option<Vec<u32>>,
+    /// A number for each row of the batch.
     extra: Option<Vec<i32>>,
 }
 
@@ -248,12 +250,12 @@ impl RowStore {
     /// Captures all live rows, each with a number if asked.
     pub(crate) fn capture(&self, extra: Option<&dyn Fn(u32) -> i32>) -> Vec<CapturedChunk> {
         let chunk = |chunk: &Chunk| {
-            let live = || chunk.slots.iter().filter(|slot| **slot != NO_ROW);
             let rows = (chunk.live < chunk.slots.len()).then(|| {
                 let rows = (0u32..).zip(&chunk.slots).filter(|(_, slot)| **slot != NO_ROW);
                 rows.map(|(row, _)| row).collect()
             });
-            let extra = extra.map(|extra| live().map(|slot| extra(*slot)).collect());
+            let of_slot = |extra: &dyn Fn(u32) -> i32, slot| if slot == NO_ROW { 0 } else { extra(slot) };
+            let extra = extra.map(|extra| chunk.slots.iter().map(|slot| of_slot(extra, *slot)).collect());
             CapturedChunk { batch: chunk.batch.clone(), rows, extra }
         };
         self.chunks.iter().flatten().map(chunk).collect()
@@ -371,16 +373,23 @@ impl CapturedChunk {
         Ok(Self { batch: self.batch.project(columns)?, ..self })
     }
 
-    /// The rows as one batch, their numbers as its last column if they were asked for.
+    /// The rows, their numbers as the last column if they were asked for.
+    pub(crate) fn into_picked(self) -> OperatorResult<Picked<RecordBatch>> {
+        let Self { mut batch, rows, extra } = self;
+        if let Some(extra) = extra {
+            let mut columns = batch.columns().to_vec();
+            columns.push(Arc::new(Int32Array::from(extra)));
+            batch = RecordBatch::try_new(RowStore::stored_schema(&batch.schema()), columns)?;
+        }
+        Ok(Picked { batch, rows })
+    }
+
+    /// The same as a batch of their own.
     pub(crate) fn into_batch(self) -> OperatorResult<RecordBatch> {
-        let batch = match self.rows {
-            None => self.batch,
-            Some(rows) => take_record_batch(&self.batch, &UInt32Array::from(rows))?,
-        };
-        let Some(extra) = self.extra else { return Ok(batch) };
-        let mut columns = batch.columns().to_vec();
-        columns.push(Arc::new(Int32Array::from(extra)));
-        Ok(RecordBatch::try_new(RowStore::stored_schema(&batch.schema()), columns)?)
+        match self.into_picked()? {
+            Picked { batch, rows: None } => Ok(batch),
+            Picked { batch, rows: Some(rows) } => Ok(take_record_batch(&batch, &UInt32Array::from(rows))?),
+        }
     }
 }
 

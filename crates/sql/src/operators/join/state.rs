@@ -30,8 +30,8 @@ pub(crate) fn captured<C: Into<CapturedChunk>>(
     rows: impl IntoIterator<Item = C>,
 ) -> Captured {
     let rows: Vec<CapturedChunk> = rows.into_iter().map(Into::into).collect();
-    let rows = move || rows.into_iter().map(CapturedChunk::into_batch).collect();
-    store::captured(name, fingerprint, HashKeys::new(keys), rows)
+    let rows = move || rows.into_iter().map(CapturedChunk::into_picked).collect();
+    store::captured_picked(name, fingerprint, HashKeys::new(keys), rows)
 }
 
 /// Keeps the rows whose `keys` are of kept key groups.

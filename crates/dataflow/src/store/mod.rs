@@ -6,9 +6,13 @@
 //! Invariants: the rows of a key come back in their order. The watermark is written for every key group of the subtask, so that it reaches
 //! every heir.
 
+mod frames;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+pub use self::frames::Picked;
+use self::frames::{FRAME_ROWS, Frames};
 use crate::batch::Batch;
 use crate::checkpoint::increment::History;
 use crate::checkpoint::parts::PART_BYTES;
@@ -22,13 +26,6 @@ use crate::time::{MIN_WATERMARK, Timestamp};
 const WATERMARK: &str = "watermark";
 /// Both names of its type that there are; the first is written.
 const WATERMARK_TYPES: [&str; 2] = ["i64", "BIGINT"];
-/// About so many rows are sorted into key groups at a time, of about so many bytes. They are there three times meanwhile.
-const PASS_ROWS: usize = 1 << 18;
-const PASS_BYTES: usize = 1 << 22;
-/// No more are put together, where a key group is larger than a pass.
-const TOGETHER_BYTES: usize = 1 << 24;
-/// Rows that are written in one piece.
-const FRAME_ROWS: usize = 1 << 16;
 
 /// State by key: an operator, or the part of it that keeps something.
 pub trait KeyedStore {
@@ -77,30 +74,21 @@ pub fn captured<B: Batch>(
     keys: impl KeySelector<B> + 'static,
     rows: impl FnOnce() -> OperatorResult<Vec<B>> + Send + 'static,
 ) -> Captured {
+    captured_picked(name, fingerprint, keys, || Ok(rows()?.into_iter().map(Picked::from).collect()))
+}
+
+/// As [`captured`], of batches that have other rows too.
+pub fn captured_picked<B: Batch>(
+    name: &'static str,
+    fingerprint: String,
+    keys: impl KeySelector<B> + 'static,
+    rows: impl FnOnce() -> OperatorResult<Vec<Picked<B>>> + Send + 'static,
+) -> Captured {
     Box::new(move |writer, max_parallelism| {
         if !writer.takes_keyed() {
             return Ok(());
         }
-        let all = rows()?;
-        let (rows, bytes) = (all.iter().map(B::num_rows).sum(), all.iter().map(B::num_bytes).sum());
-        let passes = usize::div_ceil(rows, PASS_ROWS).max(usize::div_ceil(bytes, PASS_BYTES));
-        let mut passing = Passes { name, fingerprint, keys, max_parallelism, held: 0 };
-        if passes <= 1 {
-            return passing.write(writer, all);
-        }
-        // Each pass has all rows of some key groups, so that these are complete, and their rows in order.
-        let passes = passes.min(usize::from(max_parallelism));
-        let pass_of = |group: u32| group * passes as u32 / u32::from(max_parallelism);
-        let mut parts = Vec::with_capacity(all.len());
-        for batch in all {
-            let passes_of = key_groups(&passing.keys, &batch, max_parallelism)?.into_iter().map(pass_of);
-            parts.push(batch.each_part(passes_of.collect(), passes));
-        }
-        for _ in 0..passes {
-            let pass = parts.iter_mut().filter_map(|parts| parts.next().flatten()).collect();
-            passing.write(writer, pass)?;
-        }
-        Ok(())
+        Frames::new(name, fingerprint).write_sorted(writer, rows()?, &keys, max_parallelism)
     })
 }
 
@@ -118,63 +106,9 @@ pub fn captured_parts<B: Batch>(
         if !writer.takes_keyed() {
             return Ok(());
         }
-        let mut passing = Passes { name, fingerprint, keys, max_parallelism, held: 0 };
-        parts(&mut |rows| passing.write(writer, vec![rows]))
+        let mut frames = Frames::new(name, fingerprint);
+        parts(&mut |rows| frames.write_sorted(writer, vec![rows.into()], &keys, max_parallelism))
     })
-}
-
-/// A state that is written pass by pass.
-struct Passes<K> {
-    name: &'static str,
-    fingerprint: String,
-    keys: K,
-    max_parallelism: u16,
-    /// Bytes that the writer has of it, and has not stored yet.
-    held: usize,
-}
-
-impl<K> Passes<K> {
-    /// Writes all that there is of some key groups.
-    fn write<B: Batch>(&mut self, writer: &mut StateWriter<'_>, rows: Vec<B>) -> OperatorResult<()>
-    where
-        K: KeySelector<B>,
-    {
-        let mut rest = rows.into_iter().peekable();
-        let mut is_first = true;
-        while let Some(first) = rest.next() {
-            // One key group may have more text than can be put together.
-            let mut bytes = first.num_bytes();
-            let mut together = vec![first];
-            while let Some(next) = rest.next_if(|next| bytes + next.num_bytes() <= TOGETHER_BYTES) {
-                bytes += next.num_bytes();
-                together.push(next);
-            }
-            let is_only = std::mem::take(&mut is_first) && rest.peek().is_none();
-            let all = B::concat(together)?;
-            let groups = key_groups(&self.keys, &all, self.max_parallelism)?;
-            for (group, part) in (0u16..).zip(all.each_part(groups, usize::from(self.max_parallelism))) {
-                let Some(part) = part else { continue };
-                for start in (0..part.num_rows()).step_by(FRAME_ROWS) {
-                    let (mut bytes, rows) = (Vec::new(), FRAME_ROWS.min(part.num_rows() - start));
-                    part.slice(start, rows).encode(&mut bytes)?;
-                    self.held += bytes.len();
-                    writer.keyed_rows(self.name, &self.fingerprint, group, rows, bytes);
-                }
-                if is_only {
-                    self.store_if_large(writer)?;
-                }
-            }
-        }
-        self.store_if_large(writer)
-    }
-
-    fn store_if_large(&mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
-        if self.held < PART_BYTES {
-            return Ok(());
-        }
-        self.held = 0;
-        writer.complete(self.name)
-    }
 }
 
 /// Rows on disk, which several states of an operator may have there together.
@@ -199,18 +133,13 @@ pub fn captured_spilled(states: Vec<(&'static str, String)>, rows: Snapshot, for
             return Ok(());
         }
         let mut held: Vec<RowBytes> = states.iter().map(|_| RowBytes::default()).collect();
-        let mut written = vec![0; states.len()];
+        let mut states: Vec<_> =
+            states.into_iter().map(|(name, fingerprint)| Frames::new(name, fingerprint)).collect();
         let mut write = |held: &mut Vec<RowBytes>, group| {
             for (at, held) in held.iter_mut().enumerate().filter(|(_, held)| !held.is_empty()) {
-                let ((name, fingerprint), mut bytes) = (&states[at], Vec::new());
-                format.decode(at, held)?.encode(&mut bytes)?;
-                written[at] += bytes.len();
-                writer.keyed_rows(name, fingerprint, group, held.len(), bytes);
+                states[at].write(writer, group, &format.decode(at, held)?)?;
                 held.clear();
-                if written[at] >= PART_BYTES {
-                    written[at] = 0;
-                    writer.complete(name)?;
-                }
+                states[at].store_if_large(writer)?;
             }
             Ok::<_, OperatorError>(())
         };
@@ -230,20 +159,6 @@ pub fn captured_spilled(states: Vec<(&'static str, String)>, rows: Snapshot, for
         })?;
         write(&mut held, key_group_of(last))
     })
-}
-
-/// The key group of each row.
-fn key_groups<B: Batch>(
-    keys: &impl KeySelector<B>,
-    rows: &B,
-    max_parallelism: u16,
-) -> OperatorResult<Vec<u32>> {
-    let (mut hashes, mut groups) = (Vec::new(), Vec::with_capacity(rows.num_rows()));
-    for start in (0..rows.num_rows()).step_by(PASS_ROWS) {
-        keys.hash(&rows.slice(start, PASS_ROWS.min(rows.num_rows() - start)), &mut hashes)?;
-        groups.extend(hashes.iter().map(|hash| u32::from(key_group(*hash, max_parallelism))));
-    }
-    Ok(groups)
 }
 
 /// The key groups that a subtask has of an operator's state.

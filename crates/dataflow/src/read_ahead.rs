@@ -1,0 +1,43 @@
+//! Has the processor fetch many values of a large vector at once, before they are used one by one.
+//!
+//! A value that is in none of its caches takes as long as a thousand instructions. A loop that decides something by each value waits for them in turn; one
+//! that only reads them has about twenty under way at a time.
+
+use std::hint::black_box;
+
+/// Values are fetched for so many rows at a time: they are still in the nearest cache when they are used.
+pub const ROWS: usize = 128;
+
+/// Whether a vector is too large to be in the caches anyway.
+#[inline]
+pub fn is_large<T>(values: &[T]) -> bool {
+    size_of_val(values) > 256 << 10
+}
+
+/// Fetches the values at some places. One behind the end stands for none.
+#[inline]
+pub fn read_ahead<T: Copy>(values: &[T], places: impl IntoIterator<Item = usize>) {
+    read_ahead_by(values, places, |value| *value);
+}
+
+/// The same of larger values, of which it is enough to read a `part`.
+#[inline]
+pub fn read_ahead_by<T, P>(values: &[T], places: impl IntoIterator<Item = usize>, part: impl Fn(&T) -> P) {
+    if is_large(values) {
+        for place in places {
+            black_box(part(&values[place.min(values.len() - 1)]));
+        }
+    }
+}
+
+/// Ids as places.
+#[inline]
+pub fn places(ids: &[u32]) -> impl Iterator<Item = usize> {
+    ids.iter().map(|id| *id as usize)
+}
+
+/// For a loop over rows: the ids to fetch for before this row, at every [`ROWS`]th.
+#[inline]
+pub fn from_here(ids: &[u32], row: usize) -> Option<&[u32]> {
+    row.is_multiple_of(ROWS).then(|| &ids[row..ids.len().min(row + ROWS)])
+}

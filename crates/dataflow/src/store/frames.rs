@@ -1,0 +1,228 @@
+//! Rows of a state as the frames of a checkpoint, key group after key group.
+//!
+//! Invariant: the rows of a key stay in their order. No row is copied before its frame is made, so that a checkpoint needs little memory beside them.
+
+use crate::batch::Batch;
+use crate::checkpoint::parts::PART_BYTES;
+use crate::error::OperatorResult;
+use crate::key_group::{KeySelector, key_group};
+use crate::state::StateWriter;
+
+/// A frame has at most so many rows, of about so many bytes.
+pub(super) const FRAME_ROWS: usize = 1 << 16;
+const FRAME_BYTES: usize = 4 << 20;
+
+/// Its rows may be far larger than the others of their batches. So these have no more bytes together, unless it is one.
+const SOURCE_BYTES: usize = 256 << 20;
+
+/// What a frame takes beside its rows, mostly.
+const HEAD_BYTES: usize = 4 << 10;
+
+/// Rows that are hashed at a time.
+const HASHED_ROWS: usize = 1 << 16;
+
+/// Some rows of a batch.
+#[derive(Debug)]
+pub struct Picked<B> {
+    /// The batch.
+    pub batch: B,
+    /// Which, in their order; `None`: all.
+    pub rows: Option<Vec<u32>>,
+}
+
+impl<B> From<B> for Picked<B> {
+    fn from(batch: B) -> Self {
+        Self { batch, rows: None }
+    }
+}
+
+/// A batch, and the order in which its rows are written.
+struct Sorted<B> {
+    batch: B,
+    bytes: usize,
+    /// By key group.
+    rows: Vec<u32>,
+    /// The key groups that are still to be written, the first one last, each with how many rows it has.
+    groups: Vec<(u16, u32)>,
+    written: usize,
+}
+
+impl<B: Batch> Sorted<B> {
+    fn new(picked: Picked<B>, keys: &impl KeySelector<B>, max_parallelism: u16) -> OperatorResult<Self> {
+        let Picked { batch, rows: picked } = picked;
+        let (mut hashes, mut of_row) = (Vec::new(), Vec::with_capacity(batch.num_rows()));
+        for start in (0..batch.num_rows()).step_by(HASHED_ROWS) {
+            keys.hash(&batch.slice(start, HASHED_ROWS.min(batch.num_rows() - start)), &mut hashes)?;
+            of_row.extend(hashes.iter().map(|hash| key_group(*hash, max_parallelism)));
+        }
+        let picked = picked.unwrap_or_else(|| (0..).take(batch.num_rows()).collect());
+        let mut next = vec![0u32; usize::from(max_parallelism)];
+        picked.iter().for_each(|row| next[usize::from(of_row[*row as usize])] += 1);
+        let counts = (0..max_parallelism).zip(next.iter().copied());
+        let groups = counts.filter(|(_, count)| *count > 0).rev().collect();
+        let mut before = 0;
+        next.iter_mut().for_each(|next| before += std::mem::replace(next, before));
+        let mut rows = vec![0; picked.len()];
+        for row in picked {
+            let next = &mut next[usize::from(of_row[row as usize])];
+            rows[*next as usize] = row;
+            *next += 1;
+        }
+        Ok(Self { bytes: batch.num_bytes(), batch, rows, groups, written: 0 })
+    }
+
+    /// The key group that comes next.
+    fn group(&self) -> Option<u16> {
+        self.groups.last().map(|(group, _)| *group)
+    }
+
+    /// Its rows.
+    fn rows(&self) -> &[u32] {
+        &self.rows[self.written..][..self.groups.last().map_or(0, |(_, count)| *count as usize)]
+    }
+}
+
+/// Rows that become a frame.
+struct Gathered<'a, B> {
+    sources: Vec<&'a B>,
+    source_bytes: usize,
+    rows: Vec<(usize, usize)>,
+    bytes: usize,
+}
+
+impl<B: Batch> Gathered<'_, B> {
+    fn take(&mut self) -> OperatorResult<B> {
+        let frame = B::gather(&self.sources, &self.rows);
+        self.sources.clear();
+        self.rows.clear();
+        (self.source_bytes, self.bytes) = (0, 0);
+        frame
+    }
+}
+
+/// A state that is being written.
+pub(super) struct Frames {
+    name: &'static str,
+    fingerprint: String,
+    /// Bytes that the writer has of it, and has not stored yet.
+    held: usize,
+}
+
+impl Frames {
+    pub(super) fn new(name: &'static str, fingerprint: String) -> Self {
+        Self { name, fingerprint, held: 0 }
+    }
+
+    /// Writes rows of any key groups.
+    pub(super) fn write_sorted<B: Batch>(
+        &mut self,
+        writer: &mut StateWriter<'_>,
+        all: Vec<Picked<B>>,
+        keys: &impl KeySelector<B>,
+        max_parallelism: u16,
+    ) -> OperatorResult<()> {
+        let all = all.into_iter().map(|picked| Sorted::new(picked, keys, max_parallelism));
+        let mut all = all.collect::<OperatorResult<Vec<_>>>()?;
+        while let Some(group) = all.iter().filter_map(Sorted::group).min() {
+            self.write_group(writer, group, all.iter().filter(|sorted| sorted.group() == Some(group)))?;
+            for sorted in all.iter_mut().filter(|sorted| sorted.group() == Some(group)) {
+                sorted.written += sorted.rows().len();
+                sorted.groups.pop();
+            }
+            self.store_if_large(writer)?;
+        }
+        Ok(())
+    }
+
+    /// Writes what comes next of some batches.
+    fn write_group<'a, B: Batch>(
+        &mut self,
+        writer: &mut StateWriter<'_>,
+        group: u16,
+        all: impl Iterator<Item = &'a Sorted<B>>,
+    ) -> OperatorResult<()> {
+        let mut frame = Gathered { sources: Vec::new(), source_bytes: 0, rows: Vec::new(), bytes: 0 };
+        for sorted in all {
+            let row_bytes = sorted.bytes.div_ceil(sorted.batch.num_rows()).max(1);
+            for rows in sorted.rows().chunks((FRAME_BYTES / row_bytes).clamp(1, FRAME_ROWS)) {
+                let is_full = frame.rows.len() + rows.len() > FRAME_ROWS
+                    || frame.bytes + rows.len() * row_bytes > FRAME_BYTES
+                    || frame.source_bytes + sorted.bytes > SOURCE_BYTES;
+                if is_full && !frame.rows.is_empty() {
+                    self.write(writer, group, &frame.take()?)?;
+                }
+                frame.rows.extend(rows.iter().map(|row| (frame.sources.len(), *row as usize)));
+                frame.sources.push(&sorted.batch);
+                frame.bytes += rows.len() * row_bytes;
+                frame.source_bytes += sorted.bytes;
+            }
+        }
+        self.write(writer, group, &frame.take()?)
+    }
+
+    /// Writes a frame.
+    pub(super) fn write(
+        &mut self,
+        writer: &mut StateWriter<'_>,
+        group: u16,
+        rows: &impl Batch,
+    ) -> OperatorResult<()> {
+        let mut bytes = Vec::with_capacity(rows.num_bytes() / 32 * 33 + HEAD_BYTES);
+        rows.encode(&mut bytes)?;
+        bytes.shrink_to_fit();
+        self.held += bytes.len();
+        writer.keyed_rows(self.name, &self.fingerprint, group, rows.num_rows(), bytes);
+        Ok(())
+    }
+
+    /// Has the writer store the frames that it holds, if these are enough for a part.
+    pub(super) fn store_if_large(&mut self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
+        if self.held < PART_BYTES {
+            return Ok(());
+        }
+        self.held = 0;
+        writer.complete(self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::Records;
+    use crate::key_group::hash_i64;
+
+    struct ByKey;
+
+    impl KeySelector<Records<(i64, u32)>> for ByKey {
+        fn hash(&self, batch: &Records<(i64, u32)>, hashes: &mut Vec<u64>) -> OperatorResult<()> {
+            hashes.clear();
+            hashes.extend(batch.values.iter().map(|(key, _)| hash_i64(*key)));
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn picked_rows_come_by_key_group_in_their_order_and_a_hot_key_in_several_frames() {
+        let row = |n: u32| (if n.is_multiple_of(3) { i64::from(n % 50) } else { 7 }, n);
+        let batch =
+            |rows: std::ops::Range<u32>| Records::new(rows.clone().map(row).collect(), vec![0; rows.len()]);
+        let all = vec![
+            batch(0..100_000).into(),
+            batch(0..0).into(),
+            Picked { batch: batch(100_000..100_010), rows: Some(vec![0, 8]) },
+            Picked { batch: batch(0..10), rows: Some(Vec::new()) },
+        ];
+        let mut writer = StateWriter::new("op");
+        Frames::new("rows", "f".into()).write_sorted(&mut writer, all, &ByKey, 16).expect("plain values");
+        let mut found = Vec::new();
+        for (group, frame) in writer.into_segments().remove(0).frames {
+            let rows = Records::<(i64, u32)>::decode(&frame).expect("a frame").values;
+            assert!((1..=FRAME_ROWS).contains(&rows.len()));
+            found.extend(rows.into_iter().map(|row| (group, row)));
+        }
+        let rows = (0..=100_000).chain([100_008]).map(row);
+        let mut expected: Vec<_> = rows.map(|row| (key_group(hash_i64(row.0), 16), row)).collect();
+        expected.sort_by_key(|(group, _)| *group);
+        assert!(found == expected);
+    }
+}
