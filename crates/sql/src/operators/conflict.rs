@@ -125,8 +125,8 @@ impl ByKey for Rivals {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             self.held.clear_key(*id);
-            self.table.remove(*id);
         }
+        self.table.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

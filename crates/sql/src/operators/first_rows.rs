@@ -236,8 +236,8 @@ impl ByKey for Firsts {
                 self.due.remove(&(time, *id));
                 self.rows.remove(slot);
             }
-            self.table.remove(*id);
         }
+        self.table.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

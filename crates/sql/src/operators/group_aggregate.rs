@@ -13,7 +13,6 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int
 use streamkeeper_connectors::schema::to_arrow_schema;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::Room;
 use streamkeeper_dataflow::store::{KeyedShare, Parts};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -28,7 +27,6 @@ use super::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use super::spec::GroupAggregateSpec;
 
 const STATE: &str = "accState";
-const NOT_TOUCHED: u32 = u32::MAX;
 const OUTPUT_ROWS: usize = 8192;
 
 /// Aggregates by key without windows, and emits the changes of the results.
@@ -45,8 +43,6 @@ pub struct Groups {
     table: GroupTable,
     aggregates: Aggregates,
     rows: GroupRows,
-    /// Where a group stands among those of the current batch.
-    position: Vec<u32>,
 }
 
 impl GroupAggregate {
@@ -63,7 +59,6 @@ impl GroupAggregate {
             table: no_keys(),
             aggregates: Aggregates::default(),
             rows: GroupRows::new(spec.input_changelog),
-            position: Vec::new(),
             spec,
         })
     }
@@ -147,10 +142,7 @@ impl Groups {
         if ids.is_empty() {
             return Ok(());
         }
-        let touched = self.touch(ids);
-        let capacity = self.table.capacity();
-        let changed = self.aggregates.changes(capacity, ids, batch, retract, &touched, &self.position)?;
-        touched.iter().for_each(|id| self.position[*id as usize] = NOT_TOUCHED);
+        let changed = self.aggregates.changes(self.table.capacity(), ids, batch, retract)?;
         let same = if self.tells_use { None } else { unchanged(&changed, ids.len())? };
         // Rows of the batch, for the keys, and for each result a place among its values.
         let most = 2 * ids.len();
@@ -215,20 +207,6 @@ fn take_all(columns: &[ArrayRef], rows: Vec<u32>) -> OperatorResult<Vec<ArrayRef
 }
 
 impl Groups {
-    /// The groups of a batch, each once; `position` tells where.
-    fn touch(&mut self, ids: &[u32]) -> Vec<u32> {
-        self.position.resize(self.table.capacity(), NOT_TOUCHED);
-        let mut touched = Vec::new();
-        for id in ids {
-            let position = &mut self.position[*id as usize];
-            if *position == NOT_TOUCHED {
-                *position = touched.len() as u32;
-                touched.push(*id);
-            }
-        }
-        touched
-    }
-
     /// Forgets the groups without rows.
     fn forget_empty(&mut self, ids: &[u32]) {
         let mut gone = ids.iter().copied().filter(|id| self.rows.get(*id) == 0).collect::<Vec<_>>();
@@ -271,7 +249,6 @@ impl ByKey for Groups {
         self.table = GroupTable::new(&key_types(&self.spec.input, &self.spec.keys))?;
         self.aggregates = Aggregates::new(&self.spec.aggregates, self.spec.input_changelog)?;
         self.rows = GroupRows::new(self.spec.input_changelog);
-        self.position = Vec::new();
         Ok(())
     }
 
@@ -289,10 +266,7 @@ impl ByKey for Groups {
 
     fn bytes(&self, more: usize) -> usize {
         let groups = self.table.capacity_with(more);
-        self.table.bytes(more)
-            + self.rows.bytes(groups)
-            + vector_bytes(&self.position, groups)
-            + self.aggregates.bytes(groups)
+        self.table.bytes(more) + self.rows.bytes(groups) + self.aggregates.bytes(groups)
     }
 
     fn rows(&self, _state: usize, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
@@ -328,8 +302,8 @@ impl ByKey for Groups {
         for id in ids {
             self.rows.set(*id, 0);
             self.aggregates.reset(*id);
-            self.table.remove(*id);
         }
+        self.table.remove_all(ids);
     }
 
     fn is_passive(&self) -> bool {
@@ -338,7 +312,6 @@ impl ByKey for Groups {
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         self.rows.renumber(keys);
-        keys.apply(&mut self.position);
         self.aggregates.renumber(keys)
     }
 

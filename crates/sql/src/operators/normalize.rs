@@ -185,8 +185,8 @@ impl ByKey for LastRows {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             self.rows.remove(std::mem::replace(&mut self.last[*id as usize], NO_ROW));
-            self.table.remove(*id);
         }
+        self.table.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

@@ -380,8 +380,8 @@ impl ByKey for Ranks {
         for id in ids {
             let Partition { first, rest } = std::mem::take(&mut self.partitions[*id as usize]);
             first.values().chain(rest.values()).for_each(|kept| self.held.rows.remove(kept.slot));
-            self.keys.remove(*id);
         }
+        self.keys.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

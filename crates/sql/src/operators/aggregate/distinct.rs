@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, Int64Array};
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
+use streamkeeper_dataflow::read_ahead::read_ahead;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::spill::wide::{Room, Wide, is_good_part};
@@ -111,6 +112,7 @@ impl Values {
         keys.extend_from_slice(args);
         self.pairs.intern(&keys, groups.len(), pairs)?;
         self.counts.resize(self.pairs.capacity() * self.calls, 0);
+        read_ahead(&self.counts, pairs.iter().map(|pair| *pair as usize * self.calls));
         self.by_group.grow(self.groups, self.pairs.capacity());
         Ok(())
     }

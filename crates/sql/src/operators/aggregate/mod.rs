@@ -40,7 +40,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use self::distinct::Values;
 pub(crate) use self::layout::{Batches, Layout};
 pub(crate) use self::selection::Places;
-use self::selection::Selection;
+use self::selection::{Selection, different};
 use super::row_kind::{DELETE, UPDATE_BEFORE};
 use super::spec::{AggregateCall, AggregateFunction};
 
@@ -296,25 +296,23 @@ impl Aggregates {
         Ok(())
     }
 
-    /// Adds (or takes back) row after row, and tells each result before and after. `touched` are the groups of the
-    /// batch without repetition, `position[group]` is the place of a group in it.
+    /// Adds (or takes back) row after row, and tells each result before and after.
     pub(crate) fn changes(
         &mut self,
         capacity: usize,
         groups: &[u32],
         batch: &RecordBatch,
         retract: Option<&[bool]>,
-        touched: &[u32],
-        position: &[u32],
     ) -> OperatorResult<Changes> {
         self.grow(capacity);
-        let initial = self.evaluate(touched)?;
+        let (touched, positions) = different(groups, capacity);
+        let initial = self.evaluate(&touched)?;
         let selections = self.select(groups, batch, retract);
         let running = self.run(&selections, batch)?;
         let results = initial.iter().zip(&running).zip(&self.calls);
         let results =
             results.map(|((initial, running), call)| Ok((concat(&[initial, running])?, call.filter)));
-        let places = |selection| Places::new(selection, groups, touched.len(), position);
+        let places = |selection| Places::new(selection, touched.len(), &positions);
         let every_row =
             |call: &Call| call.counts && call.args.is_empty() && self.filters[call.filter].is_none();
         Ok(Changes {

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use arrow::array::{ArrayRef, AsArray, RecordBatch};
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
 
 use super::take_all;
@@ -33,8 +33,8 @@ impl<'a> Selection<'a> {
             return Self { rows: None, groups: Cow::Borrowed(groups), steps };
         };
         let filter = batch.column(filter).as_boolean();
-        let chosen = (0u32..).zip(filter).filter(|(_, keep)| *keep == Some(true));
-        let rows = chosen.map(|(row, _)| row).collect::<Vec<_>>();
+        let is_true = filter.nulls().map_or(filter.values().clone(), |valid| filter.values() & valid.inner());
+        let rows: Vec<u32> = is_true.set_indices().map(|row| row as u32).collect();
         let chosen = rows.iter().map(|row| groups[*row as usize]).collect();
         let steps = retract.map(|retract| rows.iter().map(|row| step(&retract[*row as usize])).collect());
         Self { rows: Some(rows), groups: Cow::Owned(chosen), steps }
@@ -59,22 +59,58 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    /// `position[group]` is the place of a group among the `touched` ones.
-    pub(super) fn new(selection: &Selection<'_>, groups: &[u32], touched: usize, position: &[u32]) -> Self {
+    /// `positions[i]` is the place of row `i`'s group among the `touched` ones.
+    pub(super) fn new(selection: &Selection<'_>, touched: usize, positions: &[u32]) -> Self {
         let mut current = (0..touched as u32).collect::<Vec<_>>();
-        let mut before = Vec::with_capacity(groups.len());
-        let mut after = Vec::with_capacity(groups.len());
-        let mut selected = selection.rows.as_deref().map(|rows| rows.iter().copied().peekable());
-        let mut next = touched as u32;
-        for (row, group) in (0u32..).zip(groups) {
-            let current = &mut current[position[*group as usize] as usize];
-            before.push(*current);
-            if selected.as_mut().is_none_or(|selected| selected.next_if_eq(&row).is_some()) {
-                *current = next;
-                next += 1;
-            }
-            after.push(*current);
+        // First the results of the selected rows; the others leave their groups as they were.
+        let mut after = vec![0; positions.len()];
+        match &selection.rows {
+            Some(rows) => rows.iter().zip(touched as u32..).for_each(|(row, at)| after[*row as usize] = at),
+            None => after.iter_mut().zip(touched as u32..).for_each(|(after, at)| *after = at),
         }
+        let step = |(position, after): (&u32, &mut u32)| {
+            let current = &mut current[*position as usize];
+            *after = (*after).max(*current);
+            std::mem::replace(current, *after)
+        };
+        let before = positions.iter().zip(&mut after).map(step).collect();
         Self { before, after }
+    }
+}
+
+/// The different ones of some groups, which are below `end`, in the order in which they first come; and where each of `groups` is among these.
+pub(super) fn different(groups: &[u32], end: usize) -> (Vec<u32>, Vec<u32>) {
+    // A hash table for the batch: a vector by group would be in none of the processor's caches.
+    let bits = (4 * groups.len().min(end)).next_power_of_two().max(2).ilog2();
+    let (mut slots, mut different) = (vec![u32::MAX; 1 << bits], Vec::new());
+    let position = |group: &u32| {
+        let mut at = (u64::from(*group).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (u64::BITS - bits)) as usize;
+        loop {
+            match different.get(slots[at] as usize) {
+                Some(known) if known == group => return slots[at],
+                Some(_) => at = (at + 1) & (slots.len() - 1),
+                None => {
+                    slots[at] = different.len() as u32;
+                    different.push(*group);
+                    return slots[at];
+                }
+            }
+        }
+    };
+    let positions = groups.iter().map(position).collect();
+    (different, positions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_are_told_once_in_the_order_in_which_they_come() {
+        assert_eq!(different(&[7, 0, 7, 900, 0], 901), (vec![7, 0, 900], vec![0, 1, 0, 2, 1]));
+        assert_eq!(different(&[], 0), (vec![], vec![]));
+        let squares: Vec<u32> = (0..3000).map(|n| (n % 1000) * (n % 1000)).collect();
+        let (different, positions) = different(&squares, 1 << 20);
+        assert!(different == squares[..1000] && positions.into_iter().eq((0..1000).cycle().take(3000)));
     }
 }

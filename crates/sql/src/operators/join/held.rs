@@ -13,6 +13,7 @@ use arrow::row::{RowConverter, SortField};
 use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 use streamkeeper_connectors::schema::{Field, to_arrow_schema};
+use streamkeeper_dataflow::read_ahead::{self, read_ahead};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -222,6 +223,13 @@ impl Held {
     /// Makes room for keys below `capacity`.
     pub(crate) fn reserve_keys(&mut self, capacity: usize) {
         self.ends.resize(capacity.max(self.ends.len()), (NO_ROW, NO_ROW));
+    }
+
+    /// Prepares for rows that are linked to these keys.
+    pub(crate) fn read_ahead(&self, keys: &[u32]) {
+        read_ahead(&self.ends, read_ahead::places(keys));
+        let last = |key: usize| self.ends.get(key).map_or(NO_ROW, |ends| ends.1) as usize;
+        read_ahead(&self.links, read_ahead::places(keys).map(last));
     }
 
     pub(crate) fn has_rows(&self, key: u32) -> bool {

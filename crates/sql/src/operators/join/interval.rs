@@ -380,8 +380,8 @@ impl ByKey for Intervals {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             self.sides.iter_mut().for_each(|side| side.forget(*id));
-            self.keys.remove(*id);
         }
+        self.keys.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

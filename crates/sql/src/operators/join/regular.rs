@@ -9,6 +9,7 @@ use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::Output;
+use streamkeeper_dataflow::read_ahead::from_here;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::{Room, is_good_part};
 use streamkeeper_dataflow::store::Parts;
@@ -128,7 +129,10 @@ impl Sides {
     fn partners(&self, input: usize, changes: &Changes, first: usize) -> OperatorResult<Partners> {
         let (other, wide) = (&self.sides[1 - input], &self.wide[1 - input].wide);
         let mut partners = Partners::default();
-        for key in changes.keys[first..].iter().take_while(|key| !wide.has(**key)) {
+        for (row, key) in (first..).zip(&changes.keys[first..]).take_while(|(_, key)| !wide.has(**key)) {
+            if let Some(keys) = from_here(&changes.keys, row) {
+                other.read_ahead(keys);
+            }
             if *key != NO_GROUP {
                 partners.slots.extend(other.of_key(*key));
             }
@@ -265,8 +269,8 @@ impl ByKey for Sides {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             (0..2).for_each(|side| self.clear_key(side, *id));
-            self.keys.remove(*id);
         }
+        self.keys.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {
@@ -310,6 +314,9 @@ impl ByKey for Sides {
             let [own, other] = own_and_other(&mut self.sides, input);
             let mut start = 0;
             for end in &partners.ends {
+                if let Some(keys) = from_here(&changes.keys, row) {
+                    own.read_ahead(keys);
+                }
                 let change = changes.of(row);
                 self.rules.meet(&change, own.outer, other, &partners.slots[start..*end], &mut pending);
                 self.rules.conclude(&change, own, *end - start, &mut pending);

@@ -373,8 +373,8 @@ impl ByKey for Temporal {
             waiting.iter().for_each(|(_, slot)| self.left.remove(*slot));
             self.versions.forget(*id);
             self.timers[*id as usize] = None;
-            self.keys.remove(*id);
         }
+        self.keys.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

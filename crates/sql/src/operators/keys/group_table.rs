@@ -3,7 +3,6 @@
 //! Invariant: two rows get the same id exactly when their keys are equal, NULL being equal to NULL; an id stays with
 //! its key until [`GroupTable::remove`].
 
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, StringArray, new_null_array};
@@ -12,15 +11,15 @@ use arrow::datatypes::DataType as ArrowType;
 use arrow::row::{RowConverter, SortField};
 use foldhash::fast::RandomState;
 use hashbrown::HashMap;
-use hashbrown::hash_map::Entry;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::renumbering::Renumbering;
-use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::byte_keys::{ByteKeys, NextId, put};
+use super::byte_keys::ByteKeys;
 use super::columns::{is_integer_like, narrow, widen};
 use super::hash_columns;
+use super::index::MOST_ENTRIES;
+use super::numbered::{Keys, NextId, Numbered};
 use crate::expr::equality::{holds_maps, in_order};
 
 /// The key of a row that holds none: the answer of [`GroupTable::lookup`] for an unknown key.
@@ -44,22 +43,6 @@ pub struct GroupTable {
     gone_null: Option<u32>,
 }
 
-/// An integer whose entry in a hash table takes 12 bytes with its id: one that is aligned to 8 would take 16.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Packed([u32; 2]);
-
-impl From<i64> for Packed {
-    fn from(value: i64) -> Self {
-        Self([value as u32, (value >> 32) as u32])
-    }
-}
-
-impl Hash for Packed {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u64(u64::from(self.0[0]) | u64::from(self.0[1]) << 32);
-    }
-}
-
 /// A key of two columns, of which either may be NULL.
 type OptionalPair = (Option<i64>, Option<i64>);
 
@@ -68,18 +51,17 @@ enum Store {
     /// No key columns: one group.
     Unit { present: bool },
     /// One integer-like column.
-    One { map: HashMap<Packed, u32, RandomState>, values: Vec<i64>, null: Option<u32> },
+    One { numbered: Numbered<Vec<i64>>, null: Option<u32> },
     /// Two integer-like columns; keys with a NULL stand apart, by key and by id, to keep the common ones small.
     Two {
-        map: HashMap<(Packed, Packed), u32, RandomState>,
+        numbered: Numbered<Vec<(i64, i64)>>,
         nulls: HashMap<OptionalPair, u32, RandomState>,
         with_null: HashMap<u32, OptionalPair, RandomState>,
-        values: Vec<(i64, i64)>,
     },
     /// One text or binary column.
-    Bytes { bytes: ByteKeys, null: Option<u32> },
-    /// Anything else, by its row encoding.
-    Rows { converter: RowConverter, bytes: ByteKeys, given: Option<ByteKeys> },
+    Bytes { numbered: Numbered<ByteKeys>, null: Option<u32> },
+    /// Anything else, by its row encoding. Maps are found with their entries in order, and kept as they were `given` as well.
+    Rows { converter: RowConverter, numbered: Numbered<ByteKeys>, given: Option<ByteKeys> },
 }
 
 impl GroupTable {
@@ -90,20 +72,19 @@ impl GroupTable {
     pub fn new(types: &[ArrowType]) -> OperatorResult<Self> {
         let store = match types {
             [] => Store::Unit { present: false },
-            [one] if is_integer_like(one) => {
-                Store::One { map: HashMap::default(), values: Vec::new(), null: None }
-            }
+            [one] if is_integer_like(one) => Store::One { numbered: Numbered::default(), null: None },
             [one, two] if is_integer_like(one) && is_integer_like(two) => Store::Two {
-                map: HashMap::default(),
+                numbered: Numbered::default(),
                 nulls: HashMap::default(),
                 with_null: HashMap::default(),
-                values: Vec::new(),
             },
-            [ArrowType::Utf8 | ArrowType::Binary] => Store::Bytes { bytes: ByteKeys::default(), null: None },
+            [ArrowType::Utf8 | ArrowType::Binary] => {
+                Store::Bytes { numbered: Numbered::default(), null: None }
+            }
             many => {
                 let fields = many.iter().map(|t| SortField::new(t.clone())).collect();
                 let given = many.iter().any(holds_maps).then(ByteKeys::default);
-                Store::Rows { converter: RowConverter::new(fields)?, bytes: ByteKeys::default(), given }
+                Store::Rows { converter: RowConverter::new(fields)?, numbered: Numbered::default(), given }
             }
         };
         Ok(Self { types: types.to_vec(), store, free: Vec::new(), end: 0, gone: None, gone_null: None })
@@ -163,21 +144,17 @@ impl GroupTable {
 
     /// How much memory the table takes then.
     pub(crate) fn bytes(&self, more: usize) -> usize {
-        let (ids, keys) = (self.capacity_with(more), self.len() + more);
+        let ids = self.capacity_with(more);
         let of_store = match &self.store {
             Store::Unit { .. } => 0,
-            Store::One { map, values, .. } => {
-                table_bytes(map.allocation_size(), map.capacity(), keys) + vector_bytes(values, ids)
+            Store::One { numbered, .. } => numbered.bytes(more, ids),
+            Store::Two { numbered, nulls, with_null } => {
+                numbered.bytes(more, ids) + nulls.allocation_size() + with_null.allocation_size()
             }
-            Store::Two { map, nulls, with_null, values } => {
-                table_bytes(map.allocation_size(), map.capacity(), keys - nulls.len())
-                    + nulls.allocation_size()
-                    + with_null.allocation_size()
-                    + vector_bytes(values, ids)
-            }
-            Store::Bytes { bytes, .. } => bytes.bytes(more, ids),
-            Store::Rows { bytes, given, .. } => {
-                bytes.bytes(more, ids) + given.as_ref().map_or(0, |given| given.bytes(more, ids))
+            Store::Bytes { numbered, .. } => numbered.bytes(more, ids),
+            Store::Rows { numbered, given, .. } => {
+                numbered.bytes(more, ids)
+                    + given.as_ref().map_or(0, |given| given.bytes(self.len(), more, ids))
             }
         };
         of_store + self.free.capacity() * size_of::<u32>()
@@ -198,108 +175,58 @@ impl GroupTable {
     /// Replaces `ids` by the id of each of `rows` rows, numbering keys that are new.
     ///
     /// # Errors
-    /// When the columns are not of the table's types, or there are 2^32 keys.
+    /// When the columns are not of the table's types, or there are too many keys.
     pub fn intern(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
         self.check(keys)?;
-        if self.end as usize + rows >= NO_GROUP as usize {
+        if self.end as usize + rows > MOST_ENTRIES {
             return Err(OperatorError::fatal(
-                "more than 4 billion keys in one subtask; raise the parallelism",
+                "more than 3 billion keys in the memory of one subtask; raise the parallelism",
             ));
         }
         ids.clear();
-        ids.reserve(rows);
-        let mut next = NextId { free: &mut self.free, end: &mut self.end };
+        ids.resize(rows, 0);
+        let next = &mut NextId { free: &mut self.free, end: &mut self.end };
         match &mut self.store {
             Store::Unit { present } => {
                 if rows > 0 && !*present {
                     *present = true;
                     next.take();
                 }
-                ids.resize(rows, 0);
             }
-            Store::One { map, values, null } => {
-                let column = widen(&keys[0]).expect("the type was checked");
-                let mut of = |value: i64| match map.entry(value.into()) {
-                    Entry::Occupied(found) => *found.get(),
-                    Entry::Vacant(vacant) => {
-                        let id = next.take();
-                        put(values, id, value, 0);
-                        *vacant.insert(id)
-                    }
+            Store::One { numbered, null } => {
+                let of_null = |_, keys: &mut Vec<i64>, next: &mut NextId<'_>| {
+                    *null.get_or_insert_with(|| number(keys, 0, next))
                 };
-                match keys[0].nulls().filter(|nulls| nulls.null_count() > 0) {
-                    None => ids.extend(column.iter().map(|value| of(*value))),
-                    Some(nulls) => {
-                        for (row, value) in column.iter().enumerate() {
-                            if nulls.is_valid(row) {
-                                ids.push(of(*value));
-                            } else {
-                                // Filled in below: the closure holds the numbering.
-                                ids.push(NO_GROUP);
-                            }
-                        }
-                        let id = *null.get_or_insert_with(|| {
-                            let id = next.take();
-                            put(values, id, 0, 0);
-                            id
-                        });
-                        ids.iter_mut().filter(|found| **found == NO_GROUP).for_each(|found| *found = id);
-                    }
-                }
+                numbered.intern(integers(&keys[0]), of_null, next, ids);
             }
-            Store::Two { map, nulls, with_null, values } => {
-                let left = widen(&keys[0]).expect("the type was checked");
-                let right = widen(&keys[1]).expect("the type was checked");
-                let any_null = keys[0].null_count() + keys[1].null_count() > 0;
-                for row in 0..rows {
-                    let key = (left[row], right[row]);
-                    if any_null && (keys[0].is_null(row) || keys[1].is_null(row)) {
-                        let key = optional(keys, &left, &right, row);
-                        ids.push(*nulls.entry(key).or_insert_with(|| {
-                            let id = next.take();
-                            put(values, id, (key.0.unwrap_or_default(), key.1.unwrap_or_default()), (0, 0));
-                            with_null.insert(id, key);
-                            id
-                        }));
-                    } else {
-                        ids.push(*map.entry((key.0.into(), key.1.into())).or_insert_with(|| {
-                            let id = next.take();
-                            put(values, id, key, (0, 0));
-                            id
-                        }));
-                    }
-                }
+            Store::Two { numbered, nulls, with_null } => {
+                let (left, right) = (integers(&keys[0]), integers(&keys[1]));
+                let of_null = |row, keys: &mut Vec<(i64, i64)>, next: &mut NextId<'_>| {
+                    let key = (left(row), right(row));
+                    *nulls.entry(key).or_insert_with(|| {
+                        let id = number(keys, (key.0.unwrap_or_default(), key.1.unwrap_or_default()), next);
+                        with_null.insert(id, key);
+                        id
+                    })
+                };
+                numbered.intern(|row| left(row).zip(right(row)), of_null, next, ids);
             }
-            Store::Bytes { bytes, null } => {
-                // Neighbours are often equal, as the days of events are.
-                let mut last = None;
-                for_each_bytes(&keys[0], |value| {
-                    ids.push(match value {
-                        Some(value) => match last.filter(|last| bytes.get(*last) == value) {
-                            Some(last) => last,
-                            None => *last.insert(bytes.intern(value, &mut next)),
-                        },
-                        None => *null.get_or_insert_with(|| {
-                            let id = next.take();
-                            bytes.set(id, b"");
-                            id
-                        }),
-                    });
-                });
+            Store::Bytes { numbered, null } => {
+                let column = as_bytes(&keys[0]);
+                let of_null = |_, keys: &mut ByteKeys, next: &mut NextId<'_>| {
+                    *null.get_or_insert_with(|| number(keys, b"", next))
+                };
+                numbered.intern(|row| column.is_valid(row).then(|| column.value(row)), of_null, next, ids);
             }
-            Store::Rows { converter, bytes, given: None } => {
-                let encoded = converter.convert_columns(keys)?;
-                ids.extend(encoded.iter().map(|row| bytes.intern(row.data(), &mut next)));
-            }
-            Store::Rows { converter, bytes, given: Some(given) } => {
+            Store::Rows { converter, numbered, given } => {
                 let encoded = converter.convert_columns(&keys_in_order(keys)?)?;
-                for (row, as_given) in encoded.iter().zip(&converter.convert_columns(keys)?) {
-                    let held = bytes.len();
-                    let id = bytes.intern(row.data(), &mut next);
-                    if bytes.len() > held {
-                        given.set(id, as_given.data());
+                numbered.intern(|row| Some(encoded.row(row).data()), |_, _, _| NO_GROUP, next, ids);
+                if let Some(given) = given {
+                    for (id, key) in ids.iter().zip(&converter.convert_columns(keys)?) {
+                        if !given.has(*id) {
+                            given.set(*id, key.data());
+                        }
                     }
-                    ids.push(id);
                 }
             }
         }
@@ -313,42 +240,22 @@ impl GroupTable {
     pub fn lookup(&self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
         self.check(keys)?;
         ids.clear();
-        ids.reserve(rows);
+        ids.resize(rows, 0);
         match &self.store {
-            Store::Unit { present } => ids.resize(rows, if *present { 0 } else { NO_GROUP }),
-            Store::One { map, null, .. } => {
-                let column = widen(&keys[0]).expect("the type was checked");
-                for row in 0..rows {
-                    let found = if keys[0].is_valid(row) {
-                        map.get(&Packed::from(column[row])).copied()
-                    } else {
-                        *null
-                    };
-                    ids.push(found.unwrap_or(NO_GROUP));
-                }
+            Store::Unit { present } => ids.fill(if *present { 0 } else { NO_GROUP }),
+            Store::One { numbered, null } => numbered.lookup(integers(&keys[0]), |_| *null, ids),
+            Store::Two { numbered, nulls, .. } => {
+                let (left, right) = (integers(&keys[0]), integers(&keys[1]));
+                let of_null = |row| nulls.get(&(left(row), right(row))).copied();
+                numbered.lookup(|row| left(row).zip(right(row)), of_null, ids);
             }
-            Store::Two { map, nulls, .. } => {
-                let left = widen(&keys[0]).expect("the type was checked");
-                let right = widen(&keys[1]).expect("the type was checked");
-                for row in 0..rows {
-                    let found = if keys[0].is_valid(row) && keys[1].is_valid(row) {
-                        map.get(&(left[row].into(), right[row].into()))
-                    } else {
-                        nulls.get(&optional(keys, &left, &right, row))
-                    };
-                    ids.push(found.copied().unwrap_or(NO_GROUP));
-                }
+            Store::Bytes { numbered, null } => {
+                let column = as_bytes(&keys[0]);
+                numbered.lookup(|row| column.is_valid(row).then(|| column.value(row)), |_| *null, ids);
             }
-            Store::Bytes { bytes, null } => for_each_bytes(&keys[0], |value| {
-                let found = match value {
-                    Some(value) => bytes.find(value),
-                    None => *null,
-                };
-                ids.push(found.unwrap_or(NO_GROUP));
-            }),
-            Store::Rows { converter, bytes, .. } => {
+            Store::Rows { converter, numbered, .. } => {
                 let encoded = converter.convert_columns(&keys_in_order(keys)?)?;
-                ids.extend(encoded.iter().map(|row| bytes.find(row.data()).unwrap_or(NO_GROUP)));
+                numbered.lookup(|row| Some(encoded.row(row).data()), |_| None, ids);
             }
         }
         Ok(())
@@ -356,34 +263,39 @@ impl GroupTable {
 
     /// Forgets a key; its id may be given to another. `id` must be held.
     pub fn remove(&mut self, id: u32) {
-        let at = id as usize;
+        match &mut self.store {
+            Store::Unit { .. } => {}
+            Store::One { numbered, .. } => numbered.hide(id),
+            Store::Two { numbered, .. } => numbered.hide(id),
+            Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } => numbered.hide(id),
+        }
+        self.remove_hidden(id);
+    }
+
+    /// The same of many, in a part of the time.
+    pub(crate) fn remove_all(&mut self, ids: &[u32]) {
+        match &mut self.store {
+            Store::Unit { .. } => {}
+            Store::One { numbered, .. } => numbered.hide_all(ids),
+            Store::Two { numbered, .. } => numbered.hide_all(ids),
+            Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } => numbered.hide_all(ids),
+        }
+        ids.iter().for_each(|id| self.remove_hidden(*id));
+    }
+
+    fn remove_hidden(&mut self, id: u32) {
         let mut is_null = false;
         match &mut self.store {
-            Store::Unit { present } => {
-                *present = false;
-            }
-            Store::One { map, values, null } => {
+            Store::Unit { present } => *present = false,
+            Store::One { null, .. } | Store::Bytes { null, .. } => {
                 is_null = null.take_if(|null| *null == id).is_some();
-                if !is_null {
-                    map.remove(&Packed::from(values[at]));
-                }
             }
-            Store::Two { map, nulls, with_null, values } => match with_null.get(&id) {
-                Some(key) => {
+            Store::Two { nulls, with_null, .. } => {
+                if let Some(key) = with_null.get(&id) {
                     nulls.remove(key);
                 }
-                None => {
-                    let (left, right) = values[at];
-                    map.remove(&(left.into(), right.into()));
-                }
-            },
-            Store::Bytes { bytes, null } => {
-                is_null = null.take_if(|null| *null == id).is_some();
-                if !is_null {
-                    bytes.hide(id);
-                }
             }
-            Store::Rows { bytes, .. } => bytes.hide(id),
+            Store::Rows { .. } => {}
         }
         match &mut self.gone {
             // It is enough to know once that NULL is gone.
@@ -404,9 +316,9 @@ impl GroupTable {
             Store::Two { with_null, .. } => {
                 with_null.remove(&id);
             }
-            Store::Bytes { bytes, .. } => bytes.release(id),
-            Store::Rows { bytes, given, .. } => {
-                bytes.release(id);
+            Store::Bytes { numbered, .. } => numbered.keys.release(id),
+            Store::Rows { numbered, given, .. } => {
+                numbered.keys.release(id);
                 given.iter_mut().for_each(|given| given.release(id));
             }
         }
@@ -414,13 +326,10 @@ impl GroupTable {
         self.free.push(id);
     }
 
-    /// Lets other keys have the room of those that were removed. A hash table that was full only marks their places, and would grow for the next keys.
+    /// Lets other keys have the room of those that were removed.
     pub(crate) fn compact(&mut self) {
-        match &mut self.store {
-            Store::Unit { .. } => {}
-            Store::One { map, .. } => refill(map),
-            Store::Two { map, .. } => refill(map),
-            Store::Bytes { bytes, .. } | Store::Rows { bytes, .. } => bytes.compact(),
+        if let Store::Bytes { numbered, .. } | Store::Rows { numbered, .. } = &mut self.store {
+            numbered.keys.compact();
         }
     }
 
@@ -442,23 +351,21 @@ impl GroupTable {
         let of = |null: &mut Option<u32>| *null = null.and_then(|id| ids.get(id));
         match &mut self.store {
             Store::Unit { present } => *present = !ids.is_empty(),
-            Store::One { map, values, null } => {
-                renumber(map, &ids);
-                ids.apply(values);
+            Store::One { numbered, null } => {
+                numbered.renumber(&ids);
                 of(null);
             }
-            Store::Two { map, nulls, with_null, values } => {
-                renumber(map, &ids);
-                renumber(nulls, &ids);
+            Store::Two { numbered, nulls, with_null } => {
+                numbered.renumber(&ids);
+                *nulls = nulls.iter().filter_map(|(key, id)| Some((*key, ids.get(*id)?))).collect();
                 *with_null = nulls.iter().map(|(key, id)| (*id, *key)).collect();
-                ids.apply(values);
             }
-            Store::Bytes { bytes, null } => {
-                bytes.renumber(&ids);
+            Store::Bytes { numbered, null } => {
+                numbered.renumber(&ids);
                 of(null);
             }
-            Store::Rows { bytes, given, .. } => {
-                bytes.renumber(&ids);
+            Store::Rows { numbered, given, .. } => {
+                numbered.renumber(&ids);
                 given.iter_mut().for_each(|given| given.renumber(&ids));
             }
         }
@@ -482,27 +389,22 @@ impl GroupTable {
     pub(crate) fn key_columns_from(&self, first: usize, ids: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
         let mut columns: Vec<ArrayRef> = match &self.store {
             Store::Unit { .. } => Vec::new(),
-            Store::One { values, null, .. } => {
-                let is_null = |id: &u32| Some(*id) == *null || Some(*id) == self.gone_null;
-                let any = (null.is_some() || self.gone_null.is_some()) && ids.iter().any(is_null);
-                let nulls = any.then(|| NullBuffer::from_iter(ids.iter().map(|id| !is_null(id))));
-                let values = ids.iter().map(|id| values[*id as usize]).collect();
-                vec![narrow(values, nulls, &self.types[0])]
+            Store::One { numbered, null } => {
+                let values = ids.iter().map(|id| numbered.keys[*id as usize]).collect();
+                vec![narrow(values, self.nulls(*null, ids), &self.types[0])]
             }
-            Store::Two { values, with_null, .. } => {
+            Store::Two { numbered, with_null, .. } => {
                 let column = |at: usize| {
                     let is_valid = |id: &u32| with_null.get(id).is_none_or(|key| either(at, *key).is_some());
                     let nulls =
                         (!with_null.is_empty()).then(|| ids.iter().map(is_valid).collect::<NullBuffer>());
-                    let values = ids.iter().map(|id| either(at, values[*id as usize])).collect();
+                    let values = ids.iter().map(|id| either(at, numbered.keys[*id as usize])).collect();
                     narrow(values, nulls.filter(|nulls| nulls.null_count() > 0), &self.types[at])
                 };
                 return Ok((first..2).map(column).collect());
             }
-            Store::Bytes { bytes, null } => {
-                let is_null = |id: &u32| Some(*id) == *null || Some(*id) == self.gone_null;
-                let values = ids.iter().map(|id| (!is_null(id)).then(|| bytes.get(*id)));
-                let values: BinaryArray = values.collect();
+            Store::Bytes { numbered, null } => {
+                let values = numbered.keys.column(ids, self.nulls(*null, ids))?;
                 if self.types[0] == ArrowType::Binary {
                     vec![Arc::new(values)]
                 } else {
@@ -513,12 +415,19 @@ impl GroupTable {
                 drop(converter.parser());
                 self.types.iter().map(|t| new_null_array(t, 0)).collect()
             }
-            Store::Rows { converter, bytes, given } => {
-                let (parser, bytes) = (converter.parser(), given.as_ref().unwrap_or(bytes));
+            Store::Rows { converter, numbered, given } => {
+                let (parser, bytes) = (converter.parser(), given.as_ref().unwrap_or(&numbered.keys));
                 converter.convert_rows(ids.iter().map(|id| parser.parse(bytes.get(*id))))?
             }
         };
         Ok(columns.split_off(first))
+    }
+
+    /// Which of some ids of a key of one column are NULL, if any is.
+    fn nulls(&self, null: Option<u32>, ids: &[u32]) -> Option<NullBuffer> {
+        let is_null = |id: &u32| Some(*id) == null || Some(*id) == self.gone_null;
+        let any = (null.is_some() || self.gone_null.is_some()) && ids.iter().any(is_null);
+        any.then(|| ids.iter().map(|id| !is_null(id)).collect())
     }
 
     fn check(&self, keys: &[ArrayRef]) -> OperatorResult<()> {
@@ -540,28 +449,24 @@ fn either<T>(at: usize, (left, right): (T, T)) -> T {
     if at == 0 { left } else { right }
 }
 
-/// Keeps the keys whose ids stay.
-fn refill<K: Eq + Hash>(map: &mut HashMap<K, u32, RandomState>) {
-    let entries: Vec<_> = map.drain().collect();
-    map.extend(entries);
+/// Gives an id to a key that is found in another way than the others.
+fn number<K: Keys>(keys: &mut K, key: K::Key<'_>, next: &mut NextId<'_>) -> u32 {
+    let id = next.take();
+    keys.set(id, key);
+    id
 }
 
-fn renumber<K: Eq + Hash>(map: &mut HashMap<K, u32, RandomState>, ids: &Renumbering) {
-    map.retain(|_, id| ids.get(*id).map(|new| *id = new).is_some());
-    if map.len() < map.capacity() / 2 {
-        map.shrink_to_fit();
-    }
+/// The value of each row of an integer-like column.
+fn integers(column: &ArrayRef) -> impl Fn(usize) -> Option<i64> {
+    let values = widen(column).expect("the type was checked");
+    let nulls = column.nulls().filter(|nulls| nulls.null_count() > 0);
+    move |row| nulls.is_none_or(|nulls| nulls.is_valid(row)).then(|| values[row])
 }
 
-fn optional(keys: &[ArrayRef], left: &[i64], right: &[i64], row: usize) -> OptionalPair {
-    (keys[0].is_valid(row).then(|| left[row]), keys[1].is_valid(row).then(|| right[row]))
-}
-
-fn for_each_bytes(column: &ArrayRef, mut each: impl FnMut(Option<&[u8]>)) {
-    if column.data_type() == &ArrowType::Binary {
-        column.as_binary::<i32>().iter().for_each(each);
-    } else {
-        column.as_string::<i32>().iter().for_each(|value| each(value.map(str::as_bytes)));
+fn as_bytes(column: &ArrayRef) -> BinaryArray {
+    match column.as_string_opt::<i32>() {
+        Some(texts) => texts.clone().into(),
+        None => column.as_binary().clone(),
     }
 }
 
@@ -598,7 +503,7 @@ mod tests {
     #[test]
     fn new_keys_have_the_room_of_those_that_were_removed() {
         // As many as fill a hash table.
-        let full = 7 << 10;
+        let full = 6 << 10;
         for data_type in [ArrowType::Int64, ArrowType::Utf8] {
             let keys = |range: std::ops::Range<i64>| -> [arrow::array::ArrayRef; 1] {
                 let texts =
@@ -613,7 +518,7 @@ mod tests {
             let mut table = GroupTable::new(std::slice::from_ref(&data_type)).unwrap();
             let (mut ids, mut found, half) = (Vec::new(), Vec::new(), full as usize / 2);
             table.intern(&keys(0..full), 2 * half, &mut ids).unwrap();
-            ids[..half].iter().for_each(|id| table.remove(*id));
+            table.remove_all(&ids[..half]);
             let before = table.bytes(0);
             table.compact();
             assert!(table.bytes(half) < before * 5 / 4, "{data_type}: {} after {before}", table.bytes(half));

@@ -6,6 +6,8 @@
 mod byte_keys;
 mod columns;
 mod group_table;
+mod index;
+mod numbered;
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -489,8 +489,8 @@ impl ByKey for Partitions {
             let Partition { events, counted, .. } = std::mem::replace(partition, Partition::new(&self.graph));
             events.rows.iter().for_each(|event| self.rows.remove(event.slot));
             self.attempts -= counted;
-            self.keys.remove(*id);
         }
+        self.keys.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

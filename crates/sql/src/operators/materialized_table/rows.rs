@@ -223,8 +223,8 @@ impl ByKey for Rows {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             self.store.remove(std::mem::replace(&mut self.slots[*id as usize], NO_ROW));
-            self.table.remove(*id);
         }
+        self.table.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

@@ -351,8 +351,8 @@ impl ByKey for Partitions {
             let rows = std::mem::take(&mut self.sorted[*id as usize]);
             rows.values().for_each(|(slot, _)| self.held.rows.remove(*slot));
             self.aggregates.reset(*id);
-            self.keys.remove(*id);
         }
+        self.keys.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

@@ -490,8 +490,8 @@ impl ByKey for Frames {
                 held.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
             }
             self.aggregates.reset(*id);
-            self.keys.remove(*id);
         }
+        self.keys.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {

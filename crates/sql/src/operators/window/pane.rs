@@ -267,8 +267,8 @@ impl ByKey for Pane {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             self.aggregates.reset(*id);
-            self.table.remove(*id);
         }
+        self.table.remove_all(ids);
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {

@@ -298,8 +298,8 @@ impl ByKey for Sessions {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             self.open.forget(*id).iter().for_each(|session| self.aggregates.reset(session.slot));
-            self.table.remove(*id);
         }
+        self.table.remove_all(ids);
     }
 
     fn due(&self, id: u32) -> Timestamp {

@@ -1,0 +1,269 @@
+//! [`Index`]: finds ids by 32 bits of the hashes of their keys.
+//!
+//! A hash table of our own, since one for millions of keys is only as fast as it is [read ahead](read_ahead_by), which takes knowing where an entry is. An
+//! entry is in the first bucket with room from the one that its hash names. Buckets are in the order of hashes, so that the table grows in one pass, without
+//! a look at any key.
+//!
+//! Invariants: all buckets between an entry and the one that its hash names are full. A bucket's free slots are its last. A quarter of all slots is free.
+
+use std::hint::select_unpredictable;
+
+use streamkeeper_dataflow::read_ahead::{is_large, read_ahead_by};
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::spill::memory::table_bytes;
+
+use super::NO_GROUP;
+
+/// With these there are as many slots as hashes.
+pub(super) const MOST_ENTRIES: usize = 3 << 30;
+
+const SLOTS: usize = 8;
+
+/// So many entries for each bucket, and the table is full.
+const ROOM: usize = SLOTS / 4 * 3;
+
+/// A line of the processor's cache. All its slots are compared at once: a branch for each would be a guess.
+#[derive(Debug, Clone, Copy)]
+#[repr(align(64))]
+struct Bucket {
+    hashes: [u32; SLOTS],
+    /// [`NO_GROUP`] where the slot is free.
+    ids: [u32; SLOTS],
+}
+
+impl Bucket {
+    const EMPTY: Self = Self { hashes: [0; SLOTS], ids: [NO_GROUP; SLOTS] };
+
+    #[inline]
+    fn len(&self) -> usize {
+        slot_of(&self.ids, NO_GROUP)
+    }
+
+    #[inline]
+    fn is_full(&self) -> bool {
+        self.ids[SLOTS - 1] != NO_GROUP
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.hashes.into_iter().zip(self.ids).take(self.len())
+    }
+
+    /// It is not full.
+    #[inline]
+    fn push(&mut self, (hash, id): (u32, u32)) {
+        let slot = self.len();
+        (self.hashes[slot], self.ids[slot]) = (hash, id);
+    }
+
+    fn take(&mut self, slot: usize) -> (u32, u32) {
+        let (entry, last) = ((self.hashes[slot], self.ids[slot]), self.len() - 1);
+        (self.hashes[slot], self.ids[slot]) = (self.hashes[last], self.ids[last]);
+        (self.hashes[last], self.ids[last]) = (0, NO_GROUP);
+        entry
+    }
+}
+
+/// A bit for each slot that has this value.
+#[inline]
+fn slots_of(values: &[u32; SLOTS], value: u32) -> u32 {
+    // The compiler makes a few instructions for four slots each of this, on any processor.
+    const BITS: [u32; SLOTS] = [1, 2, 4, 8, 16, 32, 64, 128];
+    values.iter().zip(BITS).map(|(held, bit)| u32::from(*held == value).wrapping_neg() & bit).sum()
+}
+
+/// The first of them; [`SLOTS`]: there is none.
+#[inline]
+fn slot_of(values: &[u32; SLOTS], value: u32) -> usize {
+    (slots_of(values, value) | 1 << SLOTS).trailing_zeros() as usize
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Index {
+    /// A power of two.
+    buckets: Vec<Bucket>,
+    len: usize,
+}
+
+impl Index {
+    /// One that need not grow for so many entries.
+    pub(super) fn with_room(entries: usize) -> Self {
+        Self { buckets: vec![Bucket::EMPTY; entries.div_ceil(ROOM).next_power_of_two()], len: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// How much memory it takes once there are `more` entries.
+    pub(super) fn bytes(&self, more: usize) -> usize {
+        table_bytes(size_of_val(&self.buckets[..]), self.buckets.len() * ROOM, self.len + more)
+    }
+
+    /// The bucket that a hash names.
+    #[inline]
+    fn home(&self, hash: u32) -> usize {
+        ((u64::from(hash) * self.buckets.len() as u64) >> 32) as usize
+    }
+
+    #[inline]
+    fn wrapped(&self, at: usize) -> usize {
+        at & (self.buckets.len() - 1)
+    }
+
+    /// Whether to read ahead is worth it.
+    pub(super) fn is_large(&self) -> bool {
+        is_large(&self.buckets)
+    }
+
+    /// Prepares for these hashes: their buckets, and those behind the full ones.
+    #[inline]
+    pub(super) fn read_ahead(&self, hashes: &[u32]) {
+        let homes = || hashes.iter().map(|hash| self.home(*hash));
+        read_ahead_by(&self.buckets, homes(), Bucket::is_full);
+        let behind = homes().map(|home| home + usize::from(self.buckets[home].is_full()));
+        read_ahead_by(&self.buckets, behind, Bucket::is_full);
+    }
+
+    /// Mostly the id with this hash. Else any other that is here; [`NO_GROUP`] only if none has the hash.
+    #[inline]
+    pub(super) fn guess(&self, hash: u32) -> u32 {
+        let Bucket { hashes, ids } = &self.buckets[self.home(hash)];
+        // Without a match that of the last slot, which is free unless the bucket is full.
+        let first = |id, slot: usize| select_unpredictable(hashes[slot] == hash, ids[slot], id);
+        (0..SLOTS - 1).rfold(ids[SLOTS - 1], first)
+    }
+
+    /// The id with this hash that `is_it` accepts; [`NO_GROUP`]: there is none.
+    #[inline]
+    pub(super) fn find(&self, hash: u32, is_it: impl Fn(u32) -> bool) -> u32 {
+        let mut at = self.home(hash);
+        loop {
+            let bucket = &self.buckets[at];
+            let mut slots = slots_of(&bucket.hashes, hash);
+            while slots != 0 {
+                let id = bucket.ids[slots.trailing_zeros() as usize];
+                if id == NO_GROUP || is_it(id) {
+                    return id;
+                }
+                slots &= slots - 1;
+            }
+            if !bucket.is_full() {
+                return NO_GROUP;
+            }
+            at = self.wrapped(at + 1);
+        }
+    }
+
+    /// Adds an id.
+    #[inline]
+    pub(super) fn insert(&mut self, hash: u32, id: u32) {
+        if self.len == self.buckets.len() * ROOM {
+            self.refill(self.len + 1, Some);
+        }
+        self.put(hash, id);
+    }
+
+    #[inline]
+    fn put(&mut self, hash: u32, id: u32) {
+        let mut at = self.home(hash);
+        while self.buckets[at].is_full() {
+            at = self.wrapped(at + 1);
+        }
+        self.buckets[at].push((hash, id));
+        self.len += 1;
+    }
+
+    /// Takes an id out, if it is there.
+    pub(super) fn remove(&mut self, hash: u32, id: u32) {
+        let mut at = self.home(hash);
+        loop {
+            let bucket = &mut self.buckets[at];
+            let (slot, was_full) = (slot_of(&bucket.ids, id), bucket.is_full());
+            if slot < SLOTS {
+                bucket.take(slot);
+                self.len -= 1;
+                return if was_full {
+                    self.fill_up(at)
+                };
+            }
+            if !was_full {
+                return;
+            }
+            at = self.wrapped(at + 1);
+        }
+    }
+
+    /// A bucket that was full has room: an entry that had to pass it comes back, and so on.
+    fn fill_up(&mut self, mut with_room: usize) {
+        let mut at = with_room;
+        loop {
+            at = self.wrapped(at + 1);
+            let distance = |from: usize| self.wrapped(at.wrapping_sub(from));
+            let has_passed = |(hash, _)| distance(self.home(hash)) >= distance(with_room);
+            let (slot, was_full) =
+                (self.buckets[at].entries().position(has_passed), self.buckets[at].is_full());
+            if let Some(slot) = slot {
+                let entry = self.buckets[at].take(slot);
+                self.buckets[std::mem::replace(&mut with_room, at)].push(entry);
+            }
+            if !was_full {
+                return;
+            }
+        }
+    }
+
+    /// Keeps the ids that stay, under their new numbers.
+    pub(super) fn renumber(&mut self, ids: &Renumbering) {
+        self.refill(ids.len(), |id| ids.get(id));
+    }
+
+    /// Makes the table anew for at most so many entries.
+    #[cold]
+    fn refill(&mut self, entries: usize, new_id: impl Fn(u32) -> Option<u32>) {
+        let old = std::mem::replace(self, Self::with_room(entries));
+        for (hash, id) in old.buckets.iter().flat_map(Bucket::entries) {
+            new_id(id).into_iter().for_each(|id| self.put(hash, id));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// Few hashes, also at the end of the table: entries crowd one another, and wrap around.
+        #[test]
+        fn ids_are_found_until_they_are_removed(steps in prop::collection::vec((0..200u32, 0..12u32), 0..600)) {
+            let (mut index, mut model) = (Index::with_room(0), BTreeMap::new());
+            for (id, hash) in steps {
+                let hash = (hash << 27).wrapping_neg();
+                match model.remove(&id) {
+                    Some(hash) => index.remove(hash, id),
+                    None => {
+                        index.remove(hash, id);
+                        index.insert(hash, id);
+                        model.insert(id, hash);
+                    }
+                }
+                prop_assert_eq!(index.len(), model.len());
+                prop_assert_eq!(index.buckets.iter().map(Bucket::len).sum::<usize>(), model.len());
+                for (id, hash) in &model {
+                    prop_assert_eq!(index.find(*hash, |found| found == *id), *id);
+                }
+            }
+            let ids = Renumbering::new((0..200).map(|id| id % 3 > 0 && model.contains_key(&id)));
+            index.renumber(&ids);
+            prop_assert_eq!(index.len(), ids.len());
+            for (id, hash) in model {
+                let new = ids.get(id).unwrap_or(NO_GROUP);
+                prop_assert_eq!(index.find(hash, |found| found == new), new);
+            }
+        }
+    }
+}
