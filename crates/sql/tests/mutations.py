@@ -16,6 +16,7 @@ MUTATIONS = [
     ("a key that a layer brings anew counts as gone", "held.rs", "self.used.forget_quietly(&mut self.state, &ids)", "Ok(self.state.forget(&ids))"),
     ("a key that goes to disk counts as gone", "cold.rs", "used.forget_quietly(state, &ids)?;", "state.forget(&ids);"),
     ("a layer lacks the keys that are gone", "mod.rs", "held.used.gone_since(since);", "held.used.gone_since(since).take(0);"),
+    ("a key is taken for another with its hash", "cold.rs", "shared.retain(|place| is_found(*place));", "shared.retain(|place| is_found(*place) && rows == 0);"),
 ]
 
 main("crates/sql/src/operators/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "--test", "it"], ["reassign"], timeout_s=300)

@@ -3,6 +3,8 @@
 //! A Bloom filter of lines of 32 bytes, with a bit in each of a line's four words for each place. A place costs one miss of the processor's cache, and those
 //! of many places overlap. When memory is short a filter is folded to half its size: it errs more often then, but never about a place that is there.
 
+use crate::read_ahead::{ROWS, read_ahead_by};
+
 /// With these about one in 100 is looked for in vain; with half as many one in 14, with a quarter one in 3.
 const BITS_A_ROW: usize = 12;
 
@@ -35,11 +37,20 @@ impl Filter {
     }
 
     pub(super) fn add(&mut self, places: &[u64]) {
-        for place in places {
-            let (line, bits) = self.bits(*place);
-            let Some(line) = self.0.get_mut(line) else { return };
-            line.0.iter_mut().zip(bits).for_each(|(word, bit)| *word |= bit);
+        for places in places.chunks(ROWS) {
+            self.read_ahead(places);
+            for place in places {
+                let (line, bits) = self.bits(*place);
+                let Some(line) = self.0.get_mut(line) else { return };
+                line.0.iter_mut().zip(bits).for_each(|(word, bit)| *word |= bit);
+            }
         }
+    }
+
+    fn read_ahead(&self, places: &[u64]) {
+        let mut lines = [0; ROWS];
+        lines.iter_mut().zip(places).for_each(|(line, place)| *line = self.bits(*place).0);
+        read_ahead_by(&self.0, lines[..places.len()].iter().copied(), |line| line.0[0]);
     }
 
     /// Those of some places that the run may have.
@@ -48,14 +59,17 @@ impl Filter {
         if self.0.is_empty() {
             return kept;
         }
-        // Without a branch on what is read, which would make each place wait for the one before.
         let mut count = 0;
-        for place in places {
-            let (line, bits) = self.bits(*place);
-            let missing =
-                self.0[line].0.iter().zip(bits).fold(0, |missing, (word, bit)| missing | bit & !word);
-            kept[count] = *place;
-            count += usize::from(missing == 0);
+        for places in places.chunks(ROWS) {
+            self.read_ahead(places);
+            // Without a branch on what is read, which would be a guess.
+            for place in places {
+                let (line, bits) = self.bits(*place);
+                let missing =
+                    self.0[line].0.iter().zip(bits).fold(0, |missing, (word, bit)| missing | bit & !word);
+                kept[count] = *place;
+                count += usize::from(missing == 0);
+            }
         }
         kept.truncate(count);
         kept

@@ -6,9 +6,13 @@ use std::sync::Arc;
 
 use super::RowBytes;
 use super::run::Run;
+use crate::read_ahead::read_ahead;
 
 /// A page has at most so many blocks of each run.
 const PAGE_BLOCKS: usize = 64;
+
+/// Rows that were read are passed on when they have so many bytes together.
+const FOUND_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Clone)]
 pub(super) struct Kept {
@@ -16,14 +20,17 @@ pub(super) struct Kept {
     pub(super) gone: Bits,
     /// The last turn in which any of its rows was written.
     pub(super) turn: u32,
+    /// Grows with each run that is added. Runs that are merged all have the greatest of theirs, so that they are asked together: a place is taken out of
+    /// all of them or none.
+    pub(super) number: u64,
     /// The first block, and the first place, of which [`Kept::take_before`] has left something.
     first: (usize, u64),
 }
 
 impl Kept {
-    pub(super) fn new(run: Run, turn: u32) -> Self {
+    pub(super) fn new(run: Run, turn: u32, number: u64) -> Self {
         let gone = Bits::new(run.rows());
-        Self { run: Arc::new(run), gone, turn, first: (0, 0) }
+        Self { run: Arc::new(run), gone, turn, number, first: (0, 0) }
     }
 
     /// Rows that are still there.
@@ -41,7 +48,7 @@ impl Kept {
         let Self { run, gone, .. } = self;
         let candidates = run.candidates(places);
         let mut blocks = candidates.chunk_by(|one, other| one.1 == other.1);
-        let mut has_asked = false;
+        let (mut has_asked, mut found) = (false, Found::default());
         while let Some(places) = blocks.next() {
             let at = places[0].1;
             if has_asked || !run.read_at_once(at, buffer)? {
@@ -53,12 +60,16 @@ impl Kept {
             }
             let block = run.view(buffer, at, at);
             for (place, _) in places {
-                block
-                    .of(*place)
-                    .filter(|row| gone.set(block.before + *row as u64))
-                    .for_each(|row| each(*place, block.row(row)));
+                for row in block.of(*place) {
+                    found.numbers.push((*place, block.before + row as u64));
+                    found.rows.push(block.row(row));
+                }
+            }
+            if found.rows.bytes() >= FOUND_BYTES {
+                found.take(gone, &mut each);
             }
         }
+        found.take(gone, &mut each);
         Ok(())
     }
 
@@ -118,6 +129,26 @@ impl Kept {
     }
 }
 
+/// Rows that were read. Whether they are gone is looked up for many at once.
+#[derive(Default)]
+struct Found {
+    /// The place of each, and its number in the run.
+    numbers: Vec<(u64, u64)>,
+    rows: RowBytes,
+}
+
+impl Found {
+    fn take(&mut self, gone: &mut Bits, mut each: impl FnMut(u64, &[u8])) {
+        read_ahead(&gone.words, self.numbers.iter().map(|(_, number)| (number / 64) as usize));
+        for ((place, number), row) in self.numbers.drain(..).zip(self.rows.iter()) {
+            if gone.set(number) {
+                each(place, row);
+            }
+        }
+        self.rows.clear();
+    }
+}
+
 /// Adds the first rows that some runs have of `places` to `into`, in their order, and leaves the places of the others.
 pub(super) fn page(runs: &[Kept], places: &mut Range<u64>, into: &mut RowBytes) -> io::Result<()> {
     let firsts: Vec<usize> = runs.iter().map(|kept| kept.run.find(places.start).unwrap_or(0)).collect();
@@ -161,6 +192,7 @@ impl Bits {
         self.words.len() * 8
     }
 
+    #[inline]
     pub(super) fn has(&self, row: u64) -> bool {
         self.words[(row / 64) as usize] >> (row % 64) & 1 == 1
     }

@@ -1,84 +1,106 @@
 //! Several runs read as one, in the order of places.
 
+use std::hint::select_unpredictable;
 use std::io;
-use std::sync::Arc;
+use std::ops::Range;
 
 use super::kept::Kept;
-use super::run::{Block, Run};
+use super::run::Block;
 
 /// Blocks that are read at once.
 const BLOCKS: usize = 32;
 
 /// Rows that were not taken out, as they were when this was made.
-pub(super) struct Merged(Vec<Cursor>);
+pub(super) struct Merged {
+    /// Of the runs that have more.
+    cursors: Vec<Cursor>,
+    /// The place of the row that each is at.
+    places: Vec<u64>,
+}
 
-/// A place in a run.
+/// A row of a run.
 struct Cursor {
     kept: Kept,
-    /// The blocks from `first` on, up to `end`.
+    /// The blocks that were read, and their bytes.
+    read: Range<usize>,
     bytes: Vec<u8>,
-    first: usize,
-    end: usize,
-    block: usize,
+    /// Where the block at hand is among these; empty before the first.
+    span: Range<usize>,
+    next_block: usize,
     row: usize,
-    /// Of the row at hand; `None`: there are no more.
-    place: Option<u64>,
 }
 
 impl Merged {
     pub(super) fn new(runs: impl IntoIterator<Item = Kept>) -> io::Result<Self> {
-        let begun = |kept| {
+        let mut merged = Self { cursors: Vec::new(), places: Vec::new() };
+        for kept in runs {
             let mut cursor =
-                Cursor { kept, bytes: Vec::new(), first: 0, end: 0, block: 0, row: 0, place: None };
-            cursor.settle()?;
-            Ok(cursor)
-        };
-        runs.into_iter().map(begun).collect::<io::Result<_>>().map(Self)
+                Cursor { kept, read: 0..0, bytes: Vec::new(), span: 0..0, next_block: 0, row: 0 };
+            if let Some(place) = cursor.settle()? {
+                merged.cursors.push(cursor);
+                merged.places.push(place);
+            }
+        }
+        Ok(merged)
     }
 
     /// Takes the next row, with its place.
     pub(super) fn next<T>(&mut self, take: impl FnOnce(u64, &[u8]) -> T) -> io::Result<Option<T>> {
-        let least =
-            self.0.iter_mut().filter(|cursor| cursor.place.is_some()).min_by_key(|cursor| cursor.place);
-        let Some(cursor) = least else { return Ok(None) };
-        let taken = take(cursor.place.unwrap_or_default(), cursor.view().row(cursor.row));
+        let lesser =
+            |one: (usize, u64), other: (usize, u64)| select_unpredictable(other.1 < one.1, other, one);
+        let Some((at, place)) = self.places.iter().copied().enumerate().reduce(lesser) else {
+            return Ok(None);
+        };
+        let cursor = &mut self.cursors[at];
+        let taken = take(place, cursor.block().row(cursor.row));
         cursor.row += 1;
-        cursor.settle()?;
+        match cursor.settle()? {
+            Some(place) => self.places[at] = place,
+            None => {
+                self.cursors.remove(at);
+                self.places.remove(at);
+            }
+        }
         Ok(Some(taken))
     }
 }
 
 impl Cursor {
-    fn run(&self) -> &Arc<Run> {
-        &self.kept.run
+    #[inline]
+    fn block(&self) -> Block<'_> {
+        Block::new(&self.bytes[self.span.clone()])
     }
 
-    fn view(&self) -> Block<'_> {
-        self.run().view(&self.bytes, self.first, self.block)
-    }
-
-    /// Goes on to the next row that is still there, if it is not at one.
-    fn settle(&mut self) -> io::Result<()> {
+    /// Goes on to the next row that is still there, if it is not at one. The answer is its place; `None`: there is none.
+    #[inline]
+    fn settle(&mut self) -> io::Result<Option<u64>> {
         loop {
-            if self.block == self.end {
-                if self.end == self.run().blocks() {
-                    (self.place, self.bytes) = (None, Vec::new());
-                    return Ok(());
+            if !self.span.is_empty() {
+                let block = self.block();
+                let is_there = |row: &usize| !self.kept.gone.has(block.before + *row as u64);
+                if let Some(row) = (self.row..block.len()).find(is_there) {
+                    let place = block.place(row);
+                    self.row = row;
+                    return Ok(Some(place));
                 }
-                self.first = self.end;
-                self.end = self.run().blocks().min(self.first + BLOCKS);
-                let run = self.run().clone();
-                run.read(self.first..self.end, &mut self.bytes)?;
             }
-            let block = self.view();
-            let (before, rows) = (block.before, block.len());
-            let next = (self.row..rows).find(|row| !self.kept.gone.has(before + *row as u64));
-            if let Some(row) = next {
-                self.place = Some(block.place(row));
-                self.row = row;
-                return Ok(());
+            if !self.enter_next_block()? {
+                return Ok(None);
             }
-            (self.block, self.row) = (self.block + 1, 0);
         }
+    }
+
+    /// False: there is none.
+    fn enter_next_block(&mut self) -> io::Result<bool> {
+        let (run, block) = (&self.kept.run, self.next_block);
+        if block == run.blocks() {
+            return Ok(false);
+        }
+        if block == self.read.end {
+            self.read = block..run.blocks().min(block + BLOCKS);
+            run.read(self.read.clone(), &mut self.bytes)?;
+        }
+        (self.span, self.next_block, self.row) = (run.span(self.read.start, block), block + 1, 0);
+        Ok(true)
     }
 }

@@ -18,6 +18,7 @@ mod merge;
 mod run;
 pub mod wide;
 
+use std::cmp::Reverse;
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
@@ -73,6 +74,14 @@ pub fn key_group_of(place: u64) -> u16 {
     (place >> 48) as u16
 }
 
+/// Tells whether a place is among some. These are in their order, and so are those that it is asked for.
+pub fn is_among(mut places: &[u64]) -> impl FnMut(u64) -> bool {
+    move |place| {
+        places = &places[places.iter().take_while(|known| **known < place).count()..];
+        places.first() == Some(&place)
+    }
+}
+
 /// The places of key groups.
 fn places(key_groups: &Range<u16>) -> Range<u64> {
     u64::from(key_groups.start) << 48..u64::from(key_groups.end) << 48
@@ -91,6 +100,8 @@ pub struct Spilled {
     /// Of which parts are for filters and indexes.
     memory: usize,
     runs: Vec<Kept>,
+    /// How many were ever added.
+    added: u64,
     /// About how much memory a merge will take that is due, and has not begun.
     planned: Option<usize>,
     merging: Option<Merging>,
@@ -136,6 +147,7 @@ impl Spilled {
             saved: None,
             memory: 0,
             runs,
+            added: 0,
             planned: None,
             merging: None,
             merges_from: None,
@@ -198,7 +210,8 @@ impl Spilled {
         let mut rows = Rows { run, directory: &self.directory };
         write(&mut rows)?;
         let run = rows.run.finish().map_err(|error| self.failed(&error))?;
-        self.keep(Kept::new(run, turn));
+        self.keep(Kept::new(run, turn, self.added));
+        self.added += 1;
         let settled = self.settle(self.runs.len() >= MOST_RUNS);
         self.merge_later_if(settled);
         self.planned =
@@ -234,16 +247,34 @@ impl Spilled {
         self.take_placed(places, |_, row| each(row))
     }
 
-    /// The same, with the place of each row.
-    fn take_placed(&mut self, places: &[u64], mut each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
+    /// As [`Spilled::take`], but a place is not looked for in older runs once it had rows: that saves a read for each run that its key was in before. The
+    /// answer is the places that had rows, in their order. Where these were of another key, more may be here.
+    ///
+    /// # Errors
+    /// As [`Spilled::take`].
+    pub fn take_latest(&mut self, places: &[u64], mut each: impl FnMut(&[u8])) -> OperatorResult<Vec<u64>> {
         let Self { runs, merging, buffer, .. } = self;
-        let taken = runs.iter_mut().try_for_each(|kept| {
-            let mut merging = merging.as_mut().filter(|merging| merging.has(kept));
-            kept.take(places, buffer, |place, row| {
-                merging.iter_mut().for_each(|merging| merging.note(place));
-                each(place, row);
-            })
+        runs.sort_by_key(|kept| Reverse(kept.number));
+        let (mut wanted, mut found) = (places.to_vec(), Vec::new());
+        let taken = runs.chunk_by_mut(|one, other| one.number == other.number).try_for_each(|runs| {
+            let before = found.len();
+            take(runs, merging, &wanted, buffer, |place, row| {
+                found.extend((found[before..].last() != Some(&place)).then_some(place));
+                each(row);
+            })?;
+            found[before..].sort_unstable();
+            let mut is_found = is_among(&found[before..]);
+            wanted.retain(|place| !is_found(*place));
+            Ok(())
         });
+        self.taken(taken)?;
+        found.sort_unstable();
+        Ok(found)
+    }
+
+    /// As [`Spilled::take`], with the place of each row.
+    fn take_placed(&mut self, places: &[u64], each: impl FnMut(u64, &[u8])) -> OperatorResult<()> {
+        let taken = take(&mut self.runs, &mut self.merging, places, &mut self.buffer, each);
         self.taken(taken)
     }
 
@@ -369,13 +400,16 @@ impl Spilled {
 
     fn begin_merging(&mut self) -> io::Result<()> {
         let Some(runs) = self.due_runs().map(<[Kept]>::to_vec) else { return Ok(()) };
-        let (rows, turn) = (runs.iter().map(Kept::rows).sum(), runs.iter().map(|kept| kept.turn).max());
+        let rows = runs.iter().map(Kept::rows).sum();
         let (mut writer, is_given_up) = (self.writer(rows, self.rows())?, Arc::new(AtomicBool::new(false)));
         let bytes = writer.reserve(runs.iter().map(|kept| kept.run.file_bytes()).sum())
             + runs.iter().map(|kept| kept.gone.bytes()).sum::<usize>();
         let (from, given_up) = (runs.iter().map(|kept| kept.run.clone()).collect(), is_given_up.clone());
         let ended = self.has_ends.then_some(self.now);
-        let work = spawn(move || merged(runs, writer, (ended, turn.unwrap_or_default()), &given_up))?;
+        let number = runs.iter().map(|kept| kept.number).max().unwrap_or_default();
+        let is_merged = |kept: &&mut Kept| runs.iter().any(|merged| Arc::ptr_eq(&merged.run, &kept.run));
+        self.runs.iter_mut().filter(is_merged).for_each(|kept| kept.number = number);
+        let work = spawn(move || merged(runs, writer, ended, &given_up))?;
         self.merging =
             Some(Merging { from, bytes, taken: Vec::new(), removed: Vec::new(), is_given_up, work });
         Ok(())
@@ -413,6 +447,23 @@ impl Drop for Spilled {
     }
 }
 
+/// Takes the rows of some places out of some runs, which are none or all of those that are being merged.
+fn take(
+    runs: &mut [Kept],
+    merging: &mut Option<Merging>,
+    places: &[u64],
+    buffer: &mut Vec<u8>,
+    mut each: impl FnMut(u64, &[u8]),
+) -> io::Result<()> {
+    runs.iter_mut().try_for_each(|kept| {
+        let mut merging = merging.as_mut().filter(|merging| merging.has(kept));
+        kept.take(places, buffer, |place, row| {
+            merging.iter_mut().for_each(|merging| merging.note(place));
+            each(place, row);
+        })
+    })
+}
+
 /// The size of blocks with which the indexes of so many bytes on disk have room in their part of `memory`.
 fn block_bytes(memory: usize, disk_bytes: u64) -> usize {
     if memory == 0 {
@@ -448,13 +499,15 @@ fn worth_merging(sizes: &[u64]) -> Option<Range<usize>> {
     of_one_size.or_else(|| (sizes.len() >= MOST_RUNS).then_some(0..MOST_RUNS / 2))
 }
 
-/// Leaves out rows that have `ended` by that time; the last of the others was written in `turn`. `None`: nobody wants it any more.
+/// Leaves out rows that have `ended` by that time. `None`: nobody wants it any more.
 fn merged(
     runs: Vec<Kept>,
     mut writer: RunWriter,
-    (ended, turn): (Option<Timestamp>, u32),
+    ended: Option<Timestamp>,
     is_given_up: &AtomicBool,
 ) -> io::Result<Option<Kept>> {
+    let turn = runs.iter().map(|kept| kept.turn).max().unwrap_or_default();
+    let number = runs.iter().map(|kept| kept.number).max().unwrap_or_default();
     let mut rows = Merged::new(runs)?;
     let mut write = |place, row: &[u8]| {
         let has_ended = ended.is_some_and(|now| end_of(row) <= now);
@@ -466,7 +519,7 @@ fn merged(
             return Ok(None);
         }
     }
-    writer.finish().map(|run| Some(Kept::new(run, turn)))
+    writer.finish().map(|run| Some(Kept::new(run, turn, number)))
 }
 
 fn failed(directory: &Path, error: &io::Error) -> OperatorError {

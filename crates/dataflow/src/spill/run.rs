@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::hint::select_unpredictable;
-use std::io::{self, BufWriter, ErrorKind, Write};
+use std::io::{self, ErrorKind, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -20,6 +20,7 @@ use crate::time::Timestamp;
 const HEAD: usize = 16;
 /// What a block takes in the index.
 pub(super) const INDEX_BYTES: usize = size_of::<(u64, u64)>();
+/// Files are written in pieces of exactly this size: then the system keeps them in large pages, in which it finds a block sooner.
 const WRITE_BYTES: usize = 1 << 20;
 
 /// See the module.
@@ -127,9 +128,8 @@ impl Run {
     }
 
     fn check(&self, blocks: Range<usize>, into: &[u8]) -> io::Result<()> {
-        let start = self.start(blocks.start);
-        for block in blocks {
-            let bytes = &into[(self.start(block) - start) as usize..(self.start(block + 1) - start) as usize];
+        for block in blocks.clone() {
+            let bytes = &into[self.span(blocks.start, block)];
             let checksum = bytes.first_chunk().map(|bytes| u32::from_le_bytes(*bytes));
             if bytes.len() < HEAD || checksum != Some(crc32fast::hash(&bytes[4..])) {
                 let place = self.start(block);
@@ -144,8 +144,13 @@ impl Run {
 
     /// One of the blocks from `first` on that were [read](Self::read).
     pub(super) fn view<'a>(&self, bytes: &'a [u8], first: usize, block: usize) -> Block<'a> {
+        Block::new(&bytes[self.span(first, block)])
+    }
+
+    /// Where it is among their bytes.
+    pub(super) fn span(&self, first: usize, block: usize) -> Range<usize> {
         let start = self.start(first);
-        Block::new(&bytes[(self.start(block) - start) as usize..(self.start(block + 1) - start) as usize])
+        (self.start(block) - start) as usize..(self.start(block + 1) - start) as usize
     }
 }
 
@@ -195,24 +200,27 @@ pub(super) struct Block<'a> {
 }
 
 impl<'a> Block<'a> {
-    fn new(bytes: &'a [u8]) -> Self {
+    #[inline]
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
         let (head, rest) = bytes.split_at(HEAD);
-        let number =
-            |at: Range<usize>| head[at].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-        let (count, before) = (number(4..8) as usize, number(8..16));
+        let head = u128::from_le_bytes(std::array::from_fn(|at| head[at]));
+        let (count, before) = ((head >> 32) as u32 as usize, (head >> 64) as u64);
         let (places, rest) = rest.split_at(count * 8);
         let (ends, rows) = rest.split_at(count * 4);
         Self { before, places: places.as_chunks().0, ends: ends.as_chunks().0, rows }
     }
 
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.places.len()
     }
 
+    #[inline]
     pub(super) fn place(&self, row: usize) -> u64 {
         u64::from_le_bytes(self.places[row])
     }
 
+    #[inline]
     pub(super) fn row(&self, row: usize) -> &'a [u8] {
         let end = |row: usize| u32::from_le_bytes(self.ends[row]) as usize;
         &self.rows[row.checked_sub(1).map_or(0, end)..end(row)]
@@ -233,8 +241,11 @@ impl<'a> Block<'a> {
 
 /// Writes a run.
 pub(super) struct RunWriter {
-    file: BufWriter<File>,
     run: Run,
+    /// Blocks that are not in the file yet, and the places that they have.
+    unwritten: Vec<u8>,
+    unfiltered: Vec<u64>,
+    /// Of the block at hand.
     places: Vec<u64>,
     ends: Vec<u32>,
     rows: Vec<u8>,
@@ -254,10 +265,16 @@ impl RunWriter {
         let file = tempfile::tempfile_in(directory)?;
         let filter = Mutex::new(Filter::new(filter_bytes));
         let last_end = if has_ends { Timestamp::MIN } else { Timestamp::MAX };
-        let run =
-            Run { file: file.try_clone()?, blocks: Vec::new(), last: 0, end: 0, rows: 0, filter, last_end };
-        let file = BufWriter::with_capacity(WRITE_BYTES, file);
-        Ok(Self { file, run, places: Vec::new(), ends: Vec::new(), rows: Vec::new(), block_bytes, has_ends })
+        Ok(Self {
+            run: Run { file, blocks: Vec::new(), last: 0, end: 0, rows: 0, filter, last_end },
+            unwritten: Vec::new(),
+            unfiltered: Vec::new(),
+            places: Vec::new(),
+            ends: Vec::new(),
+            rows: Vec::new(),
+            block_bytes,
+            has_ends,
+        })
     }
 
     /// Makes room in the index for a file of so many bytes. The answer is how much memory the run takes then.
@@ -287,29 +304,38 @@ impl RunWriter {
 
     fn end_block(&mut self) -> io::Result<()> {
         let Some(first) = self.places.first().copied() else { return Ok(()) };
-        let mut bytes = Vec::with_capacity(HEAD + self.places.len() * 12 + self.rows.len());
+        let (start, bytes) = (self.unwritten.len(), &mut self.unwritten);
         bytes.extend_from_slice(&[0; 4]);
         bytes.extend_from_slice(&(self.places.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&self.run.rows.to_le_bytes());
-        self.places.iter().for_each(|place| bytes.extend_from_slice(&place.to_le_bytes()));
-        self.ends.iter().for_each(|end| bytes.extend_from_slice(&end.to_le_bytes()));
-        bytes.extend_from_slice(&self.rows);
-        let checksum = crc32fast::hash(&bytes[4..]);
-        bytes[..4].copy_from_slice(&checksum.to_le_bytes());
-        self.file.write_all(&bytes)?;
-        self.run.filter().add(&self.places);
+        bytes.extend(self.places.iter().flat_map(|place| place.to_le_bytes()));
+        bytes.extend(self.ends.iter().flat_map(|end| end.to_le_bytes()));
+        bytes.append(&mut self.rows);
+        let (checksum, checked) = bytes[start..].split_at_mut(4);
+        checksum.copy_from_slice(&crc32fast::hash(checked).to_le_bytes());
         self.run.blocks.push((first, self.run.end));
-        self.run.end += bytes.len() as u64;
+        self.run.end += (bytes.len() - start) as u64;
         self.run.rows += self.places.len() as u64;
-        self.places.clear();
+        self.unfiltered.append(&mut self.places);
         self.ends.clear();
-        self.rows.clear();
+        match self.unwritten.len() / WRITE_BYTES {
+            0 => Ok(()),
+            pieces => self.write(pieces * WRITE_BYTES),
+        }
+    }
+
+    /// Writes the first bytes of those that wait.
+    fn write(&mut self, bytes: usize) -> io::Result<()> {
+        self.run.file.write_all(&self.unwritten[..bytes])?;
+        self.unwritten.drain(..bytes);
+        self.run.filter().add(&self.unfiltered);
+        self.unfiltered.clear();
         Ok(())
     }
 
     pub(super) fn finish(mut self) -> io::Result<Run> {
         self.end_block()?;
-        self.file.flush()?;
+        self.write(self.unwritten.len())?;
         self.run.blocks.shrink_to_fit();
         Ok(self.run)
     }

@@ -96,6 +96,30 @@ fn rows_come_back_once_whatever_was_merged_meanwhile() {
 }
 
 #[test]
+fn a_place_is_taken_out_of_the_latest_run_that_has_it_or_of_all_that_are_being_merged() {
+    let mut spilled = Spilled::new(&std::env::temp_dir(), false);
+    // Each run has a key of its own at place 5. The second is too large to be merged with the others.
+    let add = |spilled: &mut Spilled, run: u8| {
+        let places = if run == 1 { 5..1_000 } else { 5..6 };
+        let write = |out: &mut Rows<'_>| places.clone().try_for_each(|place| out.push(place, &[run]));
+        spilled.add(1 << 20, places.end - places.start, 0, write).expect("there is room");
+    };
+    let latest = |spilled: &mut Spilled| {
+        let mut runs = Vec::new();
+        let found = spilled.take_latest(&[3, 5], |row| runs.push(row[0])).expect("readable");
+        assert_eq!(found.is_empty(), runs.is_empty());
+        runs.sort_unstable();
+        runs
+    };
+    (0..=MERGED as u8).for_each(|run| add(&mut spilled, run));
+    assert!(spilled.merging.is_some());
+    assert_eq!(latest(&mut spilled), [0, 2, 3, 4, 5, 6]);
+    spilled.settle(true).expect("there is room");
+    add(&mut spilled, 9);
+    assert_eq!([(); 3].map(|()| latest(&mut spilled)), [vec![9], vec![1], vec![]]);
+}
+
+#[test]
 fn key_groups_that_go_take_their_rows_along() {
     let mut both = Both::new(0);
     both.add(0..9_000, "a");

@@ -5,7 +5,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arrow::array::{ArrayRef, RecordBatch};
+use arrow::array::{ArrayRef, RecordBatch, UInt32Array};
+use arrow::buffer::BooleanBuffer;
+use arrow::compute::take;
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
 use streamkeeper_dataflow::OperatorResult;
@@ -15,7 +17,7 @@ use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::wide::Room;
-use streamkeeper_dataflow::spill::{RowBytes, Spilled, place};
+use streamkeeper_dataflow::spill::{RowBytes, Spilled, is_among, place};
 use streamkeeper_dataflow::store::{Captured, Parts, Spill, captured_spilled};
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -143,14 +145,39 @@ impl Cold {
         if self.is_empty() {
             return Ok(());
         }
+        let (missing, places) = self.missing(state, keys, rows)?;
+        if places.is_empty() {
+            return Ok(());
+        }
+        let found = self.bring(state, states, used, |spilled, each| spilled.take_latest(&places, each))?;
+        if found.is_empty() {
+            return Ok(());
+        }
+        // What has come may be of other keys with the same places.
+        let keys = keys.iter().map(|key| take(key, &missing, None)).collect::<Result<Vec<_>, _>>()?;
+        let mut shared = self.missing(state, &keys, missing.len())?.1;
+        let mut is_found = is_among(&found);
+        shared.retain(|place| is_found(*place));
+        self.bring(state, states, used, |spilled, each| spilled.take(&shared, each))
+    }
+
+    /// Which of some rows have keys that are not in memory, and the places of these in their order.
+    fn missing(
+        &self,
+        state: &impl ByKey,
+        keys: &[ArrayRef],
+        rows: usize,
+    ) -> OperatorResult<(UInt32Array, Vec<u64>)> {
         let (mut ids, mut hashes) = (Vec::new(), Vec::new());
         state.table().lookup(keys, rows, &mut ids)?;
         hash_columns(keys, rows, &mut hashes)?;
-        let missing = ids.iter().zip(&hashes).filter(|(id, _)| **id == NO_GROUP);
-        let mut places: Vec<u64> = missing.map(|(_, hash)| place(*hash, self.max_parallelism)).collect();
+        let is_missing = BooleanBuffer::collect_bool(rows, |row| ids[row] == NO_GROUP);
+        let missing: Vec<u32> = is_missing.set_indices().map(|row| row as u32).collect();
+        let mut places: Vec<u64> =
+            missing.iter().map(|row| place(hashes[*row as usize], self.max_parallelism)).collect();
         places.sort_unstable();
         places.dedup();
-        self.bring(state, states, used, &places)
+        Ok((missing.into(), places))
     }
 
     /// Brings back keys of which something is due by `now`; false: there are none. There may be more.
@@ -166,22 +193,22 @@ impl Cold {
             return Ok(false);
         }
         self.make_room(state, states, used, places.len())?;
-        self.bring(state, states, used, &places)?;
+        self.bring(state, states, used, |spilled, each| spilled.take(&places, each))?;
         Ok(true)
     }
 
-    /// Brings back what is at some places, which are in their order.
-    fn bring(
+    /// Brings back the rows that `take` takes out.
+    fn bring<T>(
         &mut self,
         state: &mut impl ByKey,
         states: &[Declared],
         used: &mut Used,
-        places: &[u64],
-    ) -> OperatorResult<()> {
+        take: impl FnOnce(&mut Spilled, &mut dyn FnMut(&[u8])) -> OperatorResult<T>,
+    ) -> OperatorResult<T> {
         let (format, now) = (&self.format, used.now().unwrap_or(Timestamp::MIN));
         let mut found: Vec<Found> = states.iter().map(|_| Found::default()).collect();
         let mut taken = Ok(());
-        self.spilled.take(places, |row| {
+        let answer = take(&mut self.spilled, &mut |row| {
             let (end, at, row) = format.parts(row);
             if end <= now || taken.is_err() {
                 return;
@@ -195,7 +222,8 @@ impl Cold {
         })?;
         taken?;
         let mut found = found.into_iter().enumerate().filter(|(_, found)| !found.rows.is_empty());
-        found.try_for_each(|(at, found)| add(state, states, used, format, at, found))
+        found.try_for_each(|(at, found)| add(state, states, used, format, at, found))?;
+        Ok(answer)
     }
 
     /// Makes room for `more` rows.

@@ -548,48 +548,4 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
 }
 
 #[cfg(test)]
-mod tests {
-    use streamkeeper_connectors::schema::{Field, TypeKind};
-    use streamkeeper_dataflow::spill::memory::StateMemory;
-
-    use crate::operators::group_aggregate::GroupAggregate;
-    use crate::operators::harness::{Harness, batch};
-    use crate::operators::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
-
-    #[test]
-    fn keys_stay_in_memory_while_the_disk_does_not_take_them() {
-        let input = vec![Field::new("k", TypeKind::Int.into())];
-        let function = AggregateFunction::Count;
-        let count = AggregateCall {
-            function,
-            args: Vec::new(),
-            arg_types: Vec::new(),
-            distinct: false,
-            filter: None,
-            data_type: function.return_type(&[], false).unwrap(),
-            name: "n".into(),
-            origin: String::new(),
-            of_user: None,
-        };
-        let spec = GroupAggregateSpec {
-            input: input.clone(),
-            keys: vec![0],
-            input_changelog: false,
-            emit_update_before: true,
-            output_changelog: true,
-            output: vec![input[0].clone(), Field::new("n", count.data_type.clone())],
-            aggregates: vec![count],
-        };
-        let run = |limit| {
-            let memory = StateMemory::new(limit, "/nowhere/at/all");
-            let operator = GroupAggregate::new(spec.clone());
-            let mut operator = Harness::restore_within(memory.into(), operator, &[], 0, 1).unwrap();
-            for n in 0..200 {
-                let key = (n * 7 % 90).to_string();
-                operator.push(0, batch(&input, false, &[&key]).unwrap()).unwrap();
-            }
-            operator.take()
-        };
-        assert_eq!(run(1), run(usize::MAX));
-    }
-}
+mod tests;

@@ -13,9 +13,10 @@ use super::ByKey;
 use crate::operators::idle::Idle;
 use crate::operators::keys::GroupTable;
 
-/// A use adds 2 to the heat of a key, which is halved whenever keys are put away. So a key that was used often outlasts those that were used once, but
-/// not for long.
-const HOTTEST: u8 = 7;
+/// What a use adds to the heat of a key, of which an eighth is lost whenever keys are put away. So a key that was used three times outlasts those that
+/// were used once, for nine such rounds. Of hot keys (Zipf's law) a fifth fewer come back from disk than if half was lost.
+const USE: u8 = 16;
+const HOTTEST: u8 = 3 * USE;
 
 /// By key. An operator tells it of the keys of each batch.
 pub struct Used {
@@ -74,10 +75,10 @@ impl Used {
             idle.touch(ids);
         }
         if self.is_tight {
-            note(&mut self.heat, ids, |heat| (heat + 2).min(HOTTEST));
+            note(&mut self.heat, ids, |_, heat| (heat + USE).min(HOTTEST));
         }
         if self.turn > 0 {
-            note(&mut self.turns, ids, |_| self.turn);
+            note(&mut self.turns, ids, |_, _| self.turn);
         }
     }
 
@@ -99,7 +100,7 @@ impl Used {
 
     /// These keys are as the checkpoint has them that was restored.
     pub(super) fn unchanged(&mut self, ids: &[u32]) {
-        note(&mut self.turns, ids, |_| 0);
+        note(&mut self.turns, ids, |_, _| 0);
     }
 
     /// Whether a key was used behind a turn.
@@ -148,7 +149,7 @@ impl Used {
 
     /// The mark of a key that comes back from disk: whatever it was there, the next checkpoint has it from here.
     pub(super) fn returning(&self, end: Timestamp) -> Mark {
-        Mark { end, turn: self.turn, heat: 1 }
+        Mark { end, turn: self.turn, heat: USE / 2 }
     }
 
     /// The half of some keys that was used least of late, in their order. What was used until now counts less from here on.
@@ -162,9 +163,9 @@ impl Used {
             left -= *count;
         }
         ids.retain(|id| counts[heat(id)].checked_sub(1).map(|fewer| counts[heat(id)] = fewer).is_some());
-        self.heat.iter_mut().for_each(|heat| *heat /= 2);
+        self.heat.iter_mut().for_each(|heat| *heat -= heat.div_ceil(8));
         // Other keys get these ids.
-        note(&mut self.heat, &ids, |_| 0);
+        note(&mut self.heat, &ids, |_, _| 0);
         ids
     }
 
@@ -184,11 +185,9 @@ impl Used {
         if let Some(idle) = self.idle.get_mut(state) {
             idle.come_back(ids.iter().copied().zip(marks.iter().map(|mark| mark.end)));
         }
-        for (id, mark) in ids.iter().zip(marks) {
-            note(&mut self.heat, &[*id], |_| mark.heat);
-            if self.turn > 0 {
-                note(&mut self.turns, &[*id], |_| mark.turn);
-            }
+        note(&mut self.heat, ids, |at, _| marks[at].heat);
+        if self.turn > 0 {
+            note(&mut self.turns, ids, |at, _| marks[at].turn);
         }
     }
 
@@ -213,12 +212,14 @@ impl Used {
     }
 }
 
-/// Changes the value at the place of each id.
-fn note<T: Copy + Default>(values: &mut Vec<T>, ids: &[u32], change: impl Fn(T) -> T) {
-    for id in ids.iter().filter(|id| **id < u32::MAX).map(|id| *id as usize) {
-        if id >= values.len() {
-            values.resize(id + 1, T::default());
+/// Changes the value of each id; `change` is also told where that is among `ids`.
+fn note<T: Copy + Default>(values: &mut Vec<T>, ids: &[u32], change: impl Fn(usize, T) -> T) {
+    // `NO_GROUP` wraps around, and has no place.
+    let end = ids.iter().fold(0, |end, id| id.wrapping_add(1).max(end));
+    values.resize(values.len().max(end as usize), T::default());
+    for (at, id) in ids.iter().enumerate() {
+        if let Some(value) = values.get_mut(*id as usize) {
+            *value = change(at, *value);
         }
-        values[id] = change(values[id]);
     }
 }
