@@ -19,4 +19,4 @@ MUTATIONS = [
     ("a key is taken for another with its hash", "cold.rs", "shared.retain(|place| is_found(*place));", "shared.retain(|place| is_found(*place) && rows == 0);"),
 ]
 
-main("crates/sql/src/operators/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "--test", "it"], ["reassign"], timeout_s=300)
+main("crates/sql/src/operators/keyed", MUTATIONS, ["-p", "streamkeeper-sql", "--lib", "--test", "it"], ["--", "reassign", "keyed"], timeout_s=300)
