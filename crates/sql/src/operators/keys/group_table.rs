@@ -18,7 +18,6 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::byte_keys::ByteKeys;
 use super::columns::{is_integer_like, narrow, widen};
 use super::hash_columns;
-use super::index::MOST_ENTRIES;
 use super::numbered::{Keys, NextId, Numbered};
 use crate::expr::equality::{holds_maps, in_order};
 
@@ -175,12 +174,12 @@ impl GroupTable {
     /// Replaces `ids` by the id of each of `rows` rows, numbering keys that are new.
     ///
     /// # Errors
-    /// When the columns are not of the table's types, or there are too many keys.
+    /// When the columns are not of the table's types, or there are 2^32 keys.
     pub fn intern(&mut self, keys: &[ArrayRef], rows: usize, ids: &mut Vec<u32>) -> OperatorResult<()> {
         self.check(keys)?;
-        if self.end as usize + rows > MOST_ENTRIES {
+        if self.end as usize + rows >= NO_GROUP as usize {
             return Err(OperatorError::fatal(
-                "more than 3 billion keys in the memory of one subtask; raise the parallelism",
+                "more than 4 billion keys in one subtask; raise the parallelism",
             ));
         }
         ids.clear();

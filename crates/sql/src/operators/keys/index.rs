@@ -14,9 +14,6 @@ use streamkeeper_dataflow::spill::memory::table_bytes;
 
 use super::NO_GROUP;
 
-/// With these there are as many slots as hashes.
-pub(super) const MOST_ENTRIES: usize = 3 << 30;
-
 const SLOTS: usize = 8;
 
 /// So many entries for each bucket, and the table is full.
