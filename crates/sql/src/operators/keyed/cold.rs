@@ -41,6 +41,10 @@ const PIECE_BYTES: usize = 4 << 20;
 /// A checkpoint's copy of what is in memory is taken to be at least this part of it: the rest finds the rows.
 const LEAST_COPIED: f64 = 0.5;
 
+/// To put half of the keys away takes about so many bytes for each of all: their ids and places, or the marks of those that stay. A checkpoint may have its
+/// copy at that time.
+const SORTED_BYTES: usize = 16;
+
 /// Keys that were not used since the last checkpoint are put away by themselves if they are one in so many: the next one leaves their file out.
 const UNCHANGED_PART: usize = 8;
 
@@ -258,7 +262,7 @@ impl Cold {
         let memory = self.share.memory();
         used.is_tight = memory.used() > memory.limit() / 4;
         // Most of it may be what finds those that were put away.
-        let is_little = || !self.is_empty() && state.bytes(more) <= self.share.part() / 4;
+        let is_little = || !self.is_empty() && with_sorting(state, more) <= self.share.part() / 4;
         let rests = || self.rests_until.is_some_and(|until| Instant::now() < until);
         if !is_too_large || is_little() || rests() {
             return Ok(());
@@ -351,7 +355,7 @@ impl Cold {
     /// With room for the copy that a checkpoint takes of what is in memory.
     fn needs(&self, state: &impl ByKey, used: &Used, more: usize) -> usize {
         let copy = (state.bytes(0) as f64 * self.copied) as usize;
-        state.bytes(more) + copy + used.bytes() + self.spilled.bytes() + self.due.bytes()
+        with_sorting(state, more) + copy + used.bytes() + self.spilled.bytes() + self.due.bytes()
     }
 
     /// Writes the rows of some keys. The answer is how many bytes one of them has in columns, on average.
@@ -478,6 +482,11 @@ pub(crate) fn tell_of_disk(memory: &StateMemory) {
         "state has no room in {limit} MiB: keys that were not used for long go to {directory}, and come back more slowly. Raise \
          taskmanager.memory.managed.size, or set state.backend.type to hashmap, if there is more memory"
     ));
+}
+
+/// How much memory state takes with `more` keys, and with room to put some away.
+fn with_sorting(state: &impl ByKey, more: usize) -> usize {
+    state.bytes(more) + state.table().capacity_with(more) * SORTED_BYTES
 }
 
 /// Keys that are put away together: those that were not used since the last checkpoint, and the others.
