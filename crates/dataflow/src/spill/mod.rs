@@ -15,6 +15,7 @@ mod kept;
 pub mod machine;
 pub mod memory;
 mod merge;
+mod row_bytes;
 mod run;
 pub mod wide;
 
@@ -30,6 +31,7 @@ use std::time::{Duration, Instant};
 use self::filter::Filter;
 use self::kept::{Kept, page};
 use self::merge::Merged;
+pub use self::row_bytes::RowBytes;
 use self::run::{INDEX_BYTES, Run, RunWriter, end_of};
 use crate::error::{OperatorError, OperatorResult};
 use crate::key_group::key_group;
@@ -528,54 +530,6 @@ fn failed(directory: &Path, error: &io::Error) -> OperatorError {
         "state that has no room in memory cannot be kept in {place}: {error}. Give the state more memory (taskmanager.memory.managed.size), or \
          another directory (io.tmp.dirs)"
     ))
-}
-
-/// Rows as bytes, one behind the other.
-#[derive(Debug, Default)]
-pub struct RowBytes {
-    bytes: Vec<u8>,
-    ends: Vec<usize>,
-}
-
-impl RowBytes {
-    /// Adds a row.
-    pub fn push(&mut self, row: &[u8]) {
-        self.bytes.extend_from_slice(row);
-        self.ends.push(self.bytes.len());
-    }
-
-    /// How many there are.
-    pub fn len(&self) -> usize {
-        self.ends.len()
-    }
-
-    /// How many bytes they have together.
-    pub fn bytes(&self) -> usize {
-        self.bytes.len()
-    }
-
-    /// Whether there are none.
-    pub fn is_empty(&self) -> bool {
-        self.ends.is_empty()
-    }
-
-    /// Adds a row that consists of two parts.
-    pub fn push_both(&mut self, first: &[u8], second: &[u8]) {
-        self.bytes.extend_from_slice(first);
-        self.push(second);
-    }
-
-    /// Each of them.
-    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        let starts = std::iter::once(0).chain(self.ends.iter().copied());
-        starts.zip(&self.ends).map(|(start, end)| &self.bytes[start..*end])
-    }
-
-    /// Forgets them.
-    pub fn clear(&mut self) {
-        self.bytes.clear();
-        self.ends.clear();
-    }
 }
 
 /// Takes rows that are added.
