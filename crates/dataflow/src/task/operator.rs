@@ -96,6 +96,8 @@ impl<I: Rows, O: Batch> TaskBody for OperatorTask<I, O> {
                 continue;
             }
             if !self.shared.has_room() {
+                // A consumer reads no channel further until all its producers have begun, so it could never make room.
+                self.begin()?;
                 self.shared.wait(WaitFor::Room, None)?;
                 continue;
             }
