@@ -1,18 +1,22 @@
-//! The inputs of a task: which channel is read next, the watermark over all of them, and barrier alignment.
+//! The inputs of a task: which channel is read next, the combined watermark, and barrier alignment.
 //!
-//! Invariants: the watermark is the minimum over the channels that are neither idle nor ended, and never goes back; a
-//! channel that has delivered the barrier is not read until every channel has, or the checkpoint is given up: because
-//! somebody says so, or because a later one's barrier is here. A channel is read on only when every channel has delivered
-//! something: else it would depend on who starts first whether readers without splits hold the watermark back, and so which
-//! records are late.
+//! Invariants:
 //!
-//! A gate that reads in the order of watermarks leaves a channel alone that is ahead of another one. So the watermark over all channels is
-//! that of the channel that is read: a record is late by those before it in its own channel, however fast the others come. Only
-//! while a barrier is waited for may it be read earlier, since all before the barrier belongs to the checkpoint.
+//! - The watermark is the minimum over the active channels, and never goes back. An idle channel is not active, nor
+//!   is one that has reached the end of event time. Event time ends only when it has ended on every channel.
+//! - A channel that has delivered a barrier is blocked until all have, or until the checkpoint is aborted, by the
+//!   master or by the barrier of a later checkpoint.
+//! - Only one element is read from each channel until all have *begun*, that is, delivered something. Otherwise the
+//!   start order would decide whether readers without splits hold the watermark back, and so which records are late.
+//!   In return, a producer must begin before it waits for anything but its own producers' first elements.
 //!
-//! Nobody waits in a circle for that. The channel that is waited for is empty, so its producer has sent nothing after the watermark that is
-//! known here. If the producer has no room elsewhere, some other gate leaves it alone, and waits for a watermark that is smaller
-//! still. This needs watermarks that are passed on as they come (see [`Vertex::reads_in_order`](crate::graph::Vertex)).
+//! An *ordered* gate also blocks each channel whose watermark is ahead of another's. The combined watermark is then that
+//! of the channel being read: a record is late only by its predecessors in its own channel, whatever the speed of the
+//! others. The order is suspended during alignment, since everything before the barrier belongs to the checkpoint.
+//!
+//! Ordered reads form no wait cycle. The awaited channel is empty, so its producer has sent nothing after the watermark
+//! known here. If that producer is backpressured, some other gate blocks it and waits for a still smaller watermark.
+//! This requires that tasks forward watermarks without delay (see [`Vertex::reads_in_order`](crate::graph::Vertex)).
 
 use std::time::{Duration, Instant};
 
@@ -30,6 +34,21 @@ struct InputChannel<B> {
     ended: bool,
     aligned: bool,
     begun: bool,
+}
+
+impl<B> InputChannel<B> {
+    /// Whether the channel holds the watermark back.
+    fn is_active(&self) -> bool {
+        !self.idle && self.watermark < MAX_WATERMARK
+    }
+}
+
+/// The combined watermark of some channels; `None` while they are idle.
+fn combined_watermark<'a, B: 'a>(
+    mut channels: impl Iterator<Item = &'a InputChannel<B>> + Clone,
+) -> Option<Timestamp> {
+    let slowest = channels.clone().filter(|c| c.is_active()).map(|c| c.watermark).min();
+    slowest.or_else(|| channels.all(|c| c.watermark == MAX_WATERMARK).then_some(MAX_WATERMARK))
 }
 
 /// What the task has to do next.
@@ -62,6 +81,8 @@ pub(crate) struct Gate<B> {
     /// That of each of several inputs.
     inputs: Vec<Timestamp>,
     idle: bool,
+    /// The gate has just reported a change of idleness, and the watermark may have advanced with it.
+    watermark_is_stale: bool,
     barrier: Option<Barrier>,
     /// When the barrier came on the first channel.
     aligns_since: Instant,
@@ -69,7 +90,6 @@ pub(crate) struct Gate<B> {
     closed: CheckpointId,
     /// All channels have.
     begun: bool,
-    ended: bool,
 }
 
 impl<B> Gate<B> {
@@ -98,19 +118,19 @@ impl<B> Gate<B> {
             watermark: MIN_WATERMARK,
             inputs,
             idle: false,
+            watermark_is_stale: false,
             barrier: None,
             aligns_since: Instant::now(),
             closed: 0,
             begun: false,
-            ended: false,
         }
     }
 
     /// The next of several inputs whose own watermark has advanced since it was asked for, and that watermark.
     pub(crate) fn next_input_watermark(&mut self) -> Option<(usize, Timestamp)> {
         self.inputs.iter_mut().enumerate().find_map(|(input, known)| {
-            let active = self.channels.iter().filter(|c| c.index == input && (!c.idle || c.ended));
-            let watermark = active.map(|c| c.watermark).min().filter(|watermark| watermark > known)?;
+            let channels = self.channels.iter().filter(|c| c.index == input);
+            let watermark = combined_watermark(channels).filter(|watermark| watermark > known)?;
             *known = watermark;
             Some((input, watermark))
         })
@@ -150,8 +170,7 @@ impl<B> Gate<B> {
         if !self.in_order || self.is_aligning() {
             return MAX_WATERMARK;
         }
-        let active = self.channels.iter().filter(|c| !c.idle && !c.ended);
-        active.map(|c| c.watermark).min().unwrap_or(MAX_WATERMARK)
+        combined_watermark(self.channels.iter()).unwrap_or(MAX_WATERMARK)
     }
 
     /// Takes one element from the channels in turn.
@@ -159,6 +178,9 @@ impl<B> Gate<B> {
     /// # Errors
     /// When a channel is broken.
     pub(crate) fn next(&mut self) -> OperatorResult<GateEvent<B>> {
+        if std::mem::take(&mut self.watermark_is_stale) {
+            return Ok(self.advance());
+        }
         let limit = self.limit();
         for _ in 0..self.channels.len() {
             let current = self.next;
@@ -196,18 +218,12 @@ impl<B> Gate<B> {
             }
             Control::Idle | Control::Active => {
                 channel.idle = matches!(control, Control::Idle);
-                let idle = self.channels.iter().all(|c| c.idle || c.ended);
-                if idle == self.idle {
-                    return self.advance();
-                }
-                self.idle = idle;
-                GateEvent::Idle(idle)
+                self.advance()
             }
             Control::End => {
                 channel.ended = true;
                 channel.watermark = MAX_WATERMARK;
-                self.ended = self.channels.iter().all(|c| c.ended);
-                if self.ended { GateEvent::End } else { self.advance() }
+                if self.channels.iter().all(|c| c.ended) { GateEvent::End } else { self.advance() }
             }
             Control::Barrier(barrier) => {
                 if barrier.checkpoint <= self.closed {
@@ -231,14 +247,21 @@ impl<B> Gate<B> {
         }
     }
 
+    /// Reports a change of idleness, or else of the watermark.
     fn advance(&mut self) -> GateEvent<B> {
-        let active = self.channels.iter().filter(|c| !c.idle || c.ended);
-        let minimum = active.map(|c| c.watermark).min().unwrap_or(self.watermark);
-        if minimum <= self.watermark {
-            return GateEvent::Nothing;
+        let combined = combined_watermark(self.channels.iter());
+        if combined.is_none() != self.idle {
+            self.idle = combined.is_none();
+            self.watermark_is_stale = !self.idle;
+            return GateEvent::Idle(self.idle);
         }
-        self.watermark = minimum;
-        GateEvent::Watermark(minimum)
+        match combined {
+            Some(watermark) if watermark > self.watermark => {
+                self.watermark = watermark;
+                GateEvent::Watermark(watermark)
+            }
+            _ => GateEvent::Nothing,
+        }
     }
 }
 
@@ -358,6 +381,20 @@ mod tests {
             vec![watermark(3), idle(), active(), watermark(4), idle()],
         ]);
         assert_eq!(seen, ["Watermark(3)", "Watermark(7)", "Watermark(8)", "Watermark(9)"]);
+    }
+
+    #[test]
+    fn a_finished_channel_does_not_end_event_time_while_another_is_idle() {
+        let (idle, active) = (Element::Control(Control::Idle), Element::Control(Control::Active));
+        let finishes = vec![watermark(5), watermark(6), watermark(MAX_WATERMARK)];
+        let seen = run(vec![finishes, vec![watermark(3), idle, active, watermark(9)]]);
+        assert_eq!(seen, ["Watermark(3)", "Watermark(6)", "Idle(true)", "Idle(false)", "Watermark(9)"]);
+    }
+
+    #[test]
+    fn event_time_ends_on_a_channel_that_is_idle() {
+        let seen = run(vec![vec![Element::Control(Control::Idle), watermark(MAX_WATERMARK)]]);
+        assert_eq!(seen, ["Idle(true)", "Idle(false)", &format!("Watermark({MAX_WATERMARK})")]);
     }
 
     #[test]

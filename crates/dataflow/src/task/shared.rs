@@ -71,6 +71,8 @@ pub(super) struct Shared<I, O> {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) metrics: Arc<TaskMetrics>,
     pub(super) finished: bool,
+    /// The status that the consumers last received.
+    is_idle: bool,
     events: TaskEvents,
     out: TaskOutput<O>,
     head: Link<I, O>,
@@ -110,6 +112,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
             clock: setup.clock.clone(),
             metrics: setup.metrics.clone(),
             finished: false,
+            is_idle: false,
             events: setup.events.clone(),
             out,
             head,
@@ -251,12 +254,13 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         }
     }
 
-    /// Tells the consumers, who wait for it, that records and watermarks are to come.
+    /// Sends every consumer an element, which it waits for before it reads any channel further.
     pub(super) fn begin(&mut self) -> OperatorResult<()> {
-        self.broadcast_idle(false)
+        self.broadcast_idle(self.is_idle)
     }
 
     fn broadcast_idle(&mut self, idle: bool) -> OperatorResult<()> {
+        self.is_idle = idle;
         self.out.broadcast(if idle { &Control::Idle } else { &Control::Active })
     }
 
