@@ -13,6 +13,7 @@ use crate::batch::Rows;
 use crate::element::Element;
 use crate::error::OperatorResult;
 use crate::in_flight::InFlight;
+use crate::monotonic;
 
 /// What a task waits on: input, room in its output, mail.
 #[derive(Debug, Default)]
@@ -29,6 +30,11 @@ impl Signal {
             *notified = true;
             self.condvar.notify_one();
         }
+    }
+
+    /// Consumes a pending notification without waiting.
+    pub(crate) fn take(&self) -> bool {
+        std::mem::take(&mut lock(&self.notified))
     }
 
     /// Waits for a notification, or until `deadline`.
@@ -113,7 +119,7 @@ fn cost<B: Rows>(element: &Element<B>) -> u64 {
 
 impl<B: Rows + Send> Sender<B> for MemorySender<B> {
     fn send(&mut self, element: Element<B>) -> OperatorResult<()> {
-        let (bytes, now) = (cost(&element), Instant::now());
+        let (bytes, now) = (cost(&element), monotonic::now());
         let was_empty = {
             let mut queue = lock(&self.0.queue);
             let was_empty = queue.elements.is_empty();
@@ -136,7 +142,7 @@ impl<B: Rows + Send> Receiver<B> for MemoryReceiver<B> {
     fn receive(&mut self) -> OperatorResult<Option<Element<B>>> {
         let mut queue = lock(&self.0.queue);
         let Some(element) = queue.elements.pop_front() else { return Ok(None) };
-        let room_again = queue.in_flight.taken(cost(&element), Instant::now());
+        let room_again = queue.in_flight.taken(cost(&element), monotonic::now());
         debug_assert!(
             !queue.elements.is_empty() || queue.in_flight.is_empty(),
             "an empty channel counts {:?}",

@@ -12,6 +12,7 @@ use crate::channel::{Receiver, Sender, Signal, in_memory};
 use crate::element::{Control, Element};
 use crate::error::{Error, OperatorResult};
 use crate::key_group::{KeySelector, key_group, subtask_of};
+use crate::monotonic;
 use crate::network::remote::{RemoteReceiver, RemoteSender};
 use crate::network::{ChannelId, EdgeId, Network};
 
@@ -246,7 +247,7 @@ impl<B: Batch> EdgeOutput<B> {
             }
         }
         if self.pending_since.is_none() {
-            self.pending_since = Some(Instant::now());
+            self.pending_since = Some(monotonic::now());
         }
         Ok(())
     }

@@ -35,6 +35,8 @@ pub mod key_group;
 pub mod live_config;
 mod mailbox;
 pub mod metrics;
+#[doc(hidden)]
+pub mod monotonic;
 pub mod network;
 pub mod notice;
 pub mod operator;

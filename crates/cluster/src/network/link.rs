@@ -6,12 +6,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use arrow::buffer::Buffer;
 use streamkeeper_dataflow::channel::Signal;
 use streamkeeper_dataflow::network::{ChannelId, FrameKind, FrameReceiver, FrameSender};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, monotonic};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
@@ -216,7 +215,7 @@ impl Link {
 
     pub(super) fn on_grant(&self, handle: u64, bytes: u64) -> Result<(), Violation> {
         let mut state = lock(&self.state);
-        if let Some(end) = state.outbox.on_grant(handle, bytes, Instant::now())? {
+        if let Some(end) = state.outbox.on_grant(handle, bytes, monotonic::now())? {
             end.wake();
         }
         drop(state);
@@ -266,7 +265,7 @@ impl FrameSender for LinkSender {
             };
         }
         // Under the lock, so that this is not written over what a grant says later.
-        let has_room = state.outbox.push(self.key, kind, parts, Instant::now());
+        let has_room = state.outbox.push(self.key, kind, parts, monotonic::now());
         self.end.has_room.store(has_room, Ordering::Release);
         drop(state);
         self.link.pending.notify_one();

@@ -24,7 +24,8 @@ use crate::key_group::range_of;
 use crate::mailbox::{Mail, Mailbox};
 use crate::network::EdgeId;
 use crate::state::{StateKind, StateSegment};
-use crate::task::{Next, Reassignment, TaskEvent, TaskId, TaskSetup};
+use crate::task::driver::{Schedule, TaskDriver};
+use crate::task::{Reassignment, TaskEvent, TaskId, TaskSetup};
 
 /// The ends of a subtask's channels, types erased.
 #[derive(Default)]
@@ -46,7 +47,8 @@ impl Runner {
             deployment.vertices.get(&task.id.vertex).is_some_and(|attempt| task.id.attempt < *attempt)
         };
         let earlier = self.tasks.extract_if(|_, task| is_earlier(task)).map(|(_, task)| task);
-        let earlier = earlier.chain(self.parked.drain(..)).collect();
+        let mut earlier: Vec<Hosted> = earlier.chain(self.parked.drain(..)).collect();
+        earlier.sort_by_key(|task| task.id);
         let kept = self.choose_kept(earlier, &here, deployment.restore);
         if let Err(error) = self.try_deploy(&deployment, &here, kept) {
             let failure = match error.is_recoverable() {
@@ -175,9 +177,10 @@ impl Runner {
             for (_, limit) in deployment.limits.iter().filter(|(to, _)| *to == subtask) {
                 hosted.send(Mail::LimitWatermark(*limit));
             }
-            match from {
-                Some(from) => hosted.takes_over(from, Reassignment { graph: graph.clone(), setup }),
-                None => hosted.runs_on(self.spawn(setup)?),
+            match (from, &mut self.stepped) {
+                (Some(from), _) => hosted.takes_over(from, Reassignment { graph: graph.clone(), setup }),
+                (None, Some(deployed)) => deployed.push((graph.clone(), setup)),
+                (None, None) => hosted.runs_on(self.spawn(setup)?),
             }
             self.tasks.insert(subtask, hosted);
         }
@@ -286,18 +289,19 @@ impl Runner {
             notices.enter();
             crate::print::is_of(&log.job);
             let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| {
+                let mut driver = TaskDriver::new(graph.clone(), setup);
                 let mut span = log.span(&graph, task).entered();
-                let mut body = (graph.vertices[task.vertex].body)(setup, None)?;
                 loop {
-                    tracing::info!("the task runs");
-                    tell(TaskEvent::Running(task));
-                    let Next::Become(other) = body.run()? else { return Ok(()) };
-                    let Reassignment { graph, setup } = *other;
-                    task = setup.id;
-                    drop(span);
-                    span = log.span(&graph, task).entered();
-                    let operators = body.into_operators();
-                    body = (graph.vertices[task.vertex].body)(setup, Some(operators))?;
+                    match driver.step()? {
+                        Schedule::Now => {}
+                        Schedule::OnSignal(deadline) => driver.signal.wait(deadline),
+                        Schedule::Never => return Ok(()),
+                    }
+                    if driver.id != task {
+                        task = driver.id;
+                        drop(span);
+                        span = log.span(&driver.graph, task).entered();
+                    }
                 }
             }));
             let failure = match outcome {

@@ -12,6 +12,7 @@
 //! - `reassign`: which task that stands still becomes which
 //! - `hosted`: what is known of a task that runs here
 //! - `snapshots`: from the tasks' snapshots to one object per checkpoint
+//! - `stepped`: the same executor and tasks without threads, for simulations
 
 pub mod cancellation;
 mod deploy;
@@ -19,8 +20,11 @@ mod hosted;
 pub mod order;
 mod reassign;
 mod snapshots;
+#[doc(hidden)]
+pub mod stepped;
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -41,7 +45,7 @@ use crate::mailbox::Mail;
 use crate::metrics::TaskMetrics;
 use crate::network::Network;
 use crate::notice::{Notice, Notices};
-use crate::task::{TaskEvent, TaskId};
+use crate::task::{TaskEvent, TaskId, TaskSetup};
 use crate::time::Clock;
 
 /// Metrics of each subtask of each vertex.
@@ -131,22 +135,7 @@ impl TaskExecutor {
     /// When its thread cannot be started.
     pub fn start(setup: ExecutorSetup) -> Result<Self, Error> {
         let (events, inbox) = mpsc::channel();
-        let told = events.clone();
-        // An executor that is gone has no master either.
-        let tell = Box::new(move |notice| drop(told.send(Event::Notice(notice))));
-        let notices = Notices::new(label(setup.job), Some(tell));
-        let runner = Runner {
-            setup,
-            notices,
-            events: events.clone(),
-            tasks: HashMap::new(),
-            parked: Vec::new(),
-            snapshots: Snapshots::default(),
-            highest_checkpoint: 0,
-            told_restoring: None,
-            completed_checkpoint: 0,
-            paused: false,
-        };
+        let runner = Runner::new(setup, events.clone());
         let thread = std::thread::Builder::new()
             .name("executor".into())
             .spawn(move || runner.run(&inbox))
@@ -224,9 +213,30 @@ struct Runner {
     told_restoring: Option<Instant>,
     completed_checkpoint: CheckpointId,
     paused: bool,
+    /// In a [simulation](stepped), which starts no threads: the deployed tasks that its scheduler has yet to take.
+    stepped: Option<Vec<(Arc<JobGraph>, TaskSetup)>>,
 }
 
 impl Runner {
+    fn new(setup: ExecutorSetup, events: mpsc::Sender<Event>) -> Self {
+        let told = events.clone();
+        // An executor that is gone has no master either.
+        let tell = Box::new(move |notice| drop(told.send(Event::Notice(notice))));
+        Self {
+            notices: Notices::new(label(setup.job), Some(tell)),
+            setup,
+            events,
+            tasks: HashMap::new(),
+            parked: Vec::new(),
+            snapshots: Snapshots::default(),
+            highest_checkpoint: 0,
+            told_restoring: None,
+            completed_checkpoint: 0,
+            paused: false,
+            stepped: None,
+        }
+    }
+
     fn run(mut self, inbox: &mpsc::Receiver<Event>) {
         loop {
             let due = self.tasks.values().filter_map(|task| task.next_due(&self.setup.cancellation)).min();
@@ -234,28 +244,10 @@ impl Runner {
                 None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(due) => inbox.recv_timeout(due.saturating_duration_since(Instant::now())),
             };
-            let event = match event {
-                Ok(event) => event,
-                Err(RecvTimeoutError::Timeout) => {
-                    self.look_at_cancelled();
-                    continue;
-                }
-                Err(RecvTimeoutError::Disconnected) => break,
-            };
-            match event {
-                Event::Order(order) => self.on_order(order),
-                Event::Task(event) => self.on_task(event),
-                Event::Written(checkpoint, result) => self.on_written(checkpoint, result),
-                Event::Inventory(take) => take(self.inventory()),
-                Event::LeaderLost => self.interrupt(),
-                Event::Replan(plan) => self.replan(plan),
-                Event::Pause(pause) => self.pause(pause),
-                Event::Notice(notice) => self.report(Report::Notice(notice)),
-                Event::Close(most) => {
-                    let cancellation = &mut self.setup.cancellation;
-                    *cancellation = most.map_or(*cancellation, |most| cancellation.at_most(most));
-                    break;
-                }
+            match event.map(|event| self.on_event(event)) {
+                Ok(ControlFlow::Continue(())) => {}
+                Err(RecvTimeoutError::Timeout) => self.look_at_cancelled(),
+                Ok(ControlFlow::Break(())) | Err(RecvTimeoutError::Disconnected) => break,
             }
         }
         let tasks = self.tasks.drain().map(|(_, task)| task).chain(self.parked.drain(..)).collect();
@@ -263,6 +255,25 @@ impl Runner {
         for checkpoint in self.snapshots.join() {
             self.setup.storage.delete_state(checkpoint, &self.setup.worker.id);
         }
+    }
+
+    fn on_event(&mut self, event: Event) -> ControlFlow<()> {
+        match event {
+            Event::Order(order) => self.on_order(order),
+            Event::Task(event) => self.on_task(event),
+            Event::Written(checkpoint, result) => self.on_written(checkpoint, result),
+            Event::Inventory(take) => take(self.inventory()),
+            Event::LeaderLost => self.interrupt(),
+            Event::Replan(plan) => self.replan(plan),
+            Event::Pause(pause) => self.pause(pause),
+            Event::Notice(notice) => self.report(Report::Notice(notice)),
+            Event::Close(most) => {
+                let cancellation = &mut self.setup.cancellation;
+                *cancellation = most.map_or(*cancellation, |most| cancellation.at_most(most));
+                return ControlFlow::Break(());
+            }
+        }
+        ControlFlow::Continue(())
     }
 
     fn on_order(&mut self, order: Order) {

@@ -123,6 +123,9 @@ impl Runner {
             // An executor that is gone does not need to know.
             let _ = events.send(Event::Written(checkpoint, written.map_err(|e| e.to_string())));
         };
+        if self.stepped.is_some() {
+            return write();
+        }
         match std::thread::Builder::new().name("checkpoint".into()).spawn(write) {
             Ok(writer) => pending.writer = Some(writer),
             Err(e) => self.on_written(checkpoint, Err(format!("cannot start a thread: {e}"))),

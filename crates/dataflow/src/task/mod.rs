@@ -1,9 +1,11 @@
-//! A task: the loop in which one subtask takes mail, input and time, one step after the other, on a thread of its own.
-//! [`operator`] reads from channels, [`source`] from the outside.
+//! A task: one subtask's mail, input and timers, processed one step at a time. [`operator`] reads from channels,
+//! [`source`] from an external system, and [`driver`] takes the steps of either.
 //!
-//! Invariant: there is one place to wait (`Shared::wait`), and a step is taken only when every output has room.
+//! Invariants: a step never blocks on another task, but returns what `Shared::wait` says; input is consumed only while
+//! every output has capacity.
 
 mod aligned;
+pub(crate) mod driver;
 mod operator;
 mod shared;
 mod source;
@@ -14,6 +16,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 pub(crate) use self::operator::operator_body;
 pub(crate) use self::source::{decode_split, encode_split, source_body};
@@ -173,17 +176,21 @@ impl TaskSetup {
     }
 }
 
-/// The loop of one subtask, its types erased.
+/// The steps of one subtask, with its types erased.
 pub(crate) trait TaskBody {
-    /// Runs until told to leave, or cancelled.
-    fn run(&mut self) -> OperatorResult<Next>;
+    /// Handles the pending mail and at most one element of input.
+    fn step(&mut self) -> OperatorResult<Step>;
 
     /// What another body of the same types can go on with.
     fn into_operators(self: Box<Self>) -> Box<dyn Any>;
 }
 
-/// What the thread of a task does when the task's loop has ended.
-pub(crate) enum Next {
+/// The outcome of a step.
+#[must_use]
+pub(crate) enum Step {
+    Continue,
+    /// There is nothing to do until the task's signal is notified, or until the deadline.
+    Wait(Option<Instant>),
     Exit,
     /// It is another task, with the operators that it has.
     Become(Box<Reassignment>),

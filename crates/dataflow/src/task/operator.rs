@@ -12,7 +12,7 @@ use crate::graph::{AnyInput, OperatorNode};
 use crate::mailbox::Mail;
 use crate::side_output::SideOutputs;
 use crate::task::shared::{Operators, Shared, WaitFor};
-use crate::task::{Next, TaskBody, TaskSetup};
+use crate::task::{Step, TaskBody, TaskSetup};
 
 struct OperatorTask<I, O> {
     shared: Shared<I, O>,
@@ -55,8 +55,15 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
         if std::mem::replace(&mut self.began, true) { Ok(()) } else { self.shared.begin() }
     }
 
+    /// Waits for something other than input. The task begins first: until then its consumers read no channel further,
+    /// so they would never make room.
+    fn pause(&mut self, reason: WaitFor) -> OperatorResult<Step> {
+        self.begin()?;
+        self.shared.wait(reason, None)
+    }
+
     /// Handles all mail, or until it says that the task has to leave.
-    fn handle_mail(&mut self) -> OperatorResult<Option<Next>> {
+    fn handle_mail(&mut self) -> OperatorResult<Option<Step>> {
         while let Some(mail) = self.shared.mailbox.take() {
             match mail {
                 Mail::CheckpointComplete(checkpoint) => self.shared.on_checkpoint_complete(checkpoint)?,
@@ -65,8 +72,8 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
                     self.last.take_if(|barrier| barrier.checkpoint <= checkpoint);
                 }
                 Mail::Resume => self.standing = false,
-                Mail::Reassign(other) => return Ok(Some(Next::Become(other))),
-                Mail::Exit => return Ok(Some(Next::Exit)),
+                Mail::Reassign(other) => return Ok(Some(Step::Become(other))),
+                Mail::Exit => return Ok(Some(Step::Exit)),
                 Mail::Trigger(_) | Mail::Assign(_) | Mail::LimitWatermark(_) | Mail::Pause(_) => {
                     return Err(OperatorError::fatal("an order for a source reached a task that is none"));
                 }
@@ -80,73 +87,71 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
         let keeps = if self.standing { self.shared.keeps() } else { Default::default() };
         self.shared.on_barrier(barrier, self.gate.aligned_within(), Vec::new(), keeps)
     }
+
+    /// Processes the gate's next element.
+    fn read(&mut self) -> OperatorResult<Step> {
+        self.shared.reads();
+        let event = self.gate.next()?;
+        // A first watermark is forwarded before the task begins. Otherwise consumers would read on without it, and
+        // accept rows that are late.
+        if self.gate.has_begun() && !matches!(event, GateEvent::Watermark(_)) {
+            self.begin()?;
+        }
+        if !matches!(event, GateEvent::Batch { .. }) {
+            while let Some((input, watermark)) = self.gate.next_input_watermark() {
+                self.shared.on_input_watermark(input, watermark);
+            }
+        }
+        match event {
+            GateEvent::Batch { input, batch } => self.shared.on_batch(input, batch)?,
+            GateEvent::Watermark(watermark) => {
+                self.shared.on_watermark(watermark)?;
+                self.begin()?;
+            }
+            GateEvent::Idle(idle) => self.shared.on_idle(idle)?,
+            GateEvent::Aligned(barrier) if barrier.kind == (BarrierKind::Stop { drain: true }) => {
+                self.last = Some(barrier);
+            }
+            GateEvent::Aligned(barrier) => self.on_barrier(barrier)?,
+            GateEvent::End => self.draining = true,
+            GateEvent::Nothing => {
+                if self.gate.is_aligning() {
+                    fault::point("aligning");
+                }
+            }
+            GateEvent::Empty => return self.shared.wait(WaitFor::Input, None),
+        }
+        Ok(Step::Continue)
+    }
 }
 
 impl<I: Rows, O: Batch> TaskBody for OperatorTask<I, O> {
-    fn run(&mut self) -> OperatorResult<Next> {
-        loop {
-            if self.shared.mailbox.is_cancelled() {
-                return Ok(Next::Exit);
-            }
-            if let Some(next) = self.handle_mail()? {
-                return Ok(next);
-            }
-            if self.standing {
-                self.shared.wait(WaitFor::Mail, None)?;
-                continue;
-            }
-            if !self.shared.has_room() {
-                // A consumer reads no channel further until all its producers have begun, so it could never make room.
-                self.begin()?;
-                self.shared.wait(WaitFor::Room, None)?;
-                continue;
-            }
-            self.shared.before_input()?;
-            if self.draining && self.shared.is_drained() {
-                self.draining = false;
-                self.shared.on_end()?;
-            }
-            if let Some(barrier) = self.last.take_if(|_| self.shared.is_drained()) {
-                self.on_barrier(barrier)?;
-            }
-            if self.last.is_some() || !self.shared.wants_input() {
-                // Nobody else has to wait for as long as this operator does.
-                self.begin()?;
-                self.shared.wait(WaitFor::Answer, None)?;
-                continue;
-            }
-            self.shared.reads();
-            let event = self.gate.next()?;
-            // A watermark is passed on before it is told that the inputs have begun: in between, consumers would read on without it, and
-            // take in rows that are late.
-            if self.gate.has_begun() && !matches!(event, GateEvent::Watermark(_)) {
-                self.begin()?;
-            }
-            if !matches!(event, GateEvent::Batch { .. }) {
-                while let Some((input, watermark)) = self.gate.next_input_watermark() {
-                    self.shared.on_input_watermark(input, watermark);
-                }
-            }
-            match event {
-                GateEvent::Batch { input, batch } => self.shared.on_batch(input, batch)?,
-                GateEvent::Watermark(watermark) => {
-                    self.shared.on_watermark(watermark)?;
-                    self.begin()?;
-                }
-                GateEvent::Idle(idle) => self.shared.on_idle(idle)?,
-                GateEvent::Aligned(barrier) if barrier.kind == (BarrierKind::Stop { drain: true }) => {
-                    self.last = Some(barrier);
-                }
-                GateEvent::Aligned(barrier) => self.on_barrier(barrier)?,
-                GateEvent::End => self.draining = true,
-                GateEvent::Nothing => {
-                    if self.gate.is_aligning() {
-                        fault::point("aligning");
-                    }
-                }
-                GateEvent::Empty => self.shared.wait(WaitFor::Input, None)?,
-            }
+    fn step(&mut self) -> OperatorResult<Step> {
+        self.shared.resume();
+        if self.shared.mailbox.is_cancelled() {
+            return Ok(Step::Exit);
         }
+        if let Some(step) = self.handle_mail()? {
+            return Ok(step);
+        }
+        if self.standing {
+            return self.shared.wait(WaitFor::Mail, None);
+        }
+        if !self.shared.has_room() {
+            return self.pause(WaitFor::Room);
+        }
+        self.shared.before_input()?;
+        if self.draining && self.shared.is_drained() {
+            self.draining = false;
+            self.shared.on_end()?;
+        }
+        if let Some(barrier) = self.last.take_if(|_| self.shared.is_drained()) {
+            self.on_barrier(barrier)?;
+        }
+        if self.last.is_some() || !self.shared.wants_input() {
+            return self.pause(WaitFor::Answer);
+        }
+        self.read()
     }
 
     fn into_operators(self: Box<Self>) -> Box<dyn Any> {

@@ -13,14 +13,18 @@ use crate::graph::OperatorNode;
 use crate::live_config::ConfigSnapshot;
 use crate::mailbox::Mailbox;
 use crate::metrics::{Doing, TaskMetrics};
+use crate::monotonic;
 use crate::operator::Output as _;
 use crate::output::TaskOutput;
 use crate::side_output::SideOutputs;
 use crate::state::{SnapshotFn, of_last_checkpoint};
-use crate::task::{Passage, TaskEvent, TaskEvents, TaskId, TaskSetup};
+use crate::task::{Passage, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
 use crate::time::{Clock, Timestamp};
 
-#[derive(Clone, Copy)]
+/// A distant timer is checked again after this time.
+const MAX_WAIT_MS: i64 = 3_600_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WaitFor {
     Input,
     Room,
@@ -28,18 +32,6 @@ pub(super) enum WaitFor {
     Answer,
     /// Nothing else: the task stands still.
     Mail,
-}
-
-impl WaitFor {
-    /// When a task wakes that nobody wakes: at a timer's time, or when small batches have waited long enough. They are sent also while one
-    /// channel has no room, since others may; once, as no further rows come until there is some.
-    fn until(self, timer: Option<Instant>, flush_at: Option<Instant>) -> Option<Instant> {
-        match self {
-            Self::Input | Self::Answer => timer.into_iter().chain(flush_at).min(),
-            Self::Room => flush_at,
-            Self::Mail => None,
-        }
-    }
 }
 
 /// Counts the time of a task until it ends, however it does.
@@ -73,6 +65,7 @@ pub(super) struct Shared<I, O> {
     pub(super) finished: bool,
     /// The status that the consumers last received.
     is_idle: bool,
+    is_waiting: bool,
     events: TaskEvents,
     out: TaskOutput<O>,
     head: Link<I, O>,
@@ -113,6 +106,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
             metrics: setup.metrics.clone(),
             finished: false,
             is_idle: false,
+            is_waiting: false,
             events: setup.events.clone(),
             out,
             head,
@@ -157,22 +151,26 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         self.head.operator.is_drained()
     }
 
-    /// Waits for mail, input or room, but not beyond a buffer's time; for input not beyond `until` or a timer's either.
-    pub(super) fn wait(&mut self, reason: WaitFor, until: Option<Timestamp>) -> OperatorResult<()> {
-        let start = Instant::now();
-        let flush_at = self.out.flush_deadline();
-        if !matches!(reason, WaitFor::Mail) && flush_at.is_some_and(|at| at <= start) {
-            return self.out.flush();
+    /// Ends a step with a wait: until the task is notified, `until` by its clock, or the buffer timeout.
+    pub(super) fn wait(&mut self, reason: WaitFor, until: Option<Timestamp>) -> OperatorResult<Step> {
+        let now = monotonic::now();
+        // Partial batches are flushed under backpressure too, since other channels may have capacity.
+        let flush_at = self.out.flush_deadline().filter(|_| reason != WaitFor::Mail);
+        if flush_at.is_some_and(|at| at <= now) {
+            self.out.flush()?;
+            return Ok(Step::Continue);
         }
-        let timer = match reason {
+        let until = until.filter(|_| reason != WaitFor::Mail);
+        let until = until.map(|due| due.saturating_sub(self.clock.now_ms()));
+        // Timers emit rows, so they fire only where the task could take input.
+        let timers = match reason {
             WaitFor::Input | WaitFor::Answer if !self.finished => {
-                let until = until.map(|due| due.saturating_sub(self.clock.now_ms()));
-                let timers = [self.head.left_ms(&*self.clock), self.chain.left_ms(&*self.clock)];
-                until.into_iter().chain(timers.into_iter().flatten()).min()
+                [self.head.left_ms(&*self.clock), self.chain.left_ms(&*self.clock)]
             }
-            WaitFor::Input | WaitFor::Answer | WaitFor::Room | WaitFor::Mail => None,
+            _ => [None, None],
         };
-        let timer = timer.map(|left_ms| start + Duration::from_millis(left_ms.clamp(0, 3_600_000) as u64));
+        let left_ms = timers.into_iter().flatten().chain(until).min();
+        let timer = left_ms.map(|left_ms| now + Duration::from_millis(left_ms.clamp(0, MAX_WAIT_MS) as u64));
         self.metrics.turn_to(Some(match reason {
             WaitFor::Input | WaitFor::Mail => Doing::Idle,
             WaitFor::Room => Doing::BackPressured,
@@ -181,9 +179,15 @@ impl<I: Rows, O: Batch> Shared<I, O> {
                 Doing::Busy
             }
         }));
-        self.mailbox.signal().wait(reason.until(timer, flush_at));
-        self.metrics.turn_to(Some(Doing::Busy));
-        Ok(())
+        self.is_waiting = true;
+        Ok(Step::Wait(timer.into_iter().chain(flush_at).min()))
+    }
+
+    /// Begins a step, and so ends the wait with which the previous one may have ended.
+    pub(super) fn resume(&mut self) {
+        if std::mem::take(&mut self.is_waiting) {
+            self.metrics.turn_to(Some(Doing::Busy));
+        }
     }
 
     /// Notes that the task reads its input, which is the work of its first operator.
@@ -198,7 +202,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         }
         self.out.drain_sides()?;
         // Small batches are sent in time also by a task that never waits.
-        if self.out.flush_deadline().is_some_and(|at| at <= Instant::now()) {
+        if self.out.flush_deadline().is_some_and(|at| at <= monotonic::now()) {
             self.out.flush()?;
         }
         Ok(())
@@ -324,21 +328,5 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         self.tell(TaskEvent::Finished(self.id));
         self.finished = true;
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_who_waits_for_input_wakes_for_timers() {
-        let now = Instant::now();
-        let (timer, flush_at) = (Some(now), Some(now + Duration::from_secs(2)));
-        assert_eq!(WaitFor::Input.until(timer, flush_at), timer);
-        assert_eq!(WaitFor::Input.until(None, flush_at), flush_at);
-        assert_eq!(WaitFor::Room.until(timer, flush_at), flush_at);
-        assert_eq!(WaitFor::Room.until(timer, None), None);
-        assert_eq!(WaitFor::Mail.until(timer, flush_at), None);
     }
 }

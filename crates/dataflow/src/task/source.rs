@@ -12,6 +12,7 @@ use crate::element::{Barrier, BarrierKind, CheckpointId};
 use crate::error::{OperatorError, OperatorResult};
 use crate::graph::{OperatorNode, SourceNode};
 use crate::mailbox::Mail;
+use crate::monotonic;
 use crate::notice;
 use crate::operator::{Operator, OperatorContext, Output};
 use crate::side_output::SideOutputs;
@@ -20,7 +21,7 @@ use crate::state::SnapshotFn;
 use crate::task::aligned::{Aligned, Progress};
 use crate::task::shared::{Shared, WaitFor};
 use crate::task::splits::{QUIET, SplitWatermarks};
-use crate::task::{Next, SPLITS, TaskBody, TaskEvent, TaskSetup};
+use crate::task::{SPLITS, Step, TaskBody, TaskEvent, TaskSetup};
 use crate::time::Timestamp;
 
 struct SourceTask<S, B> {
@@ -50,6 +51,8 @@ struct SourceTask<S, B> {
     last: Option<Barrier>,
     /// It has passed the barrier of a rescale, and does nothing until it is told to go on.
     standing: bool,
+    /// When the current [pause](Self::pause) began.
+    paused_at: Option<Instant>,
 }
 
 /// `head` is `None` only where `S` and `B` are the same type.
@@ -76,14 +79,14 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         uid: source.uid.clone(),
         name: source.name.clone(),
         reader,
-        aligned: alignment.map(|alignment| Aligned::new(&alignment, Instant::now())),
+        aligned: alignment.map(|alignment| Aligned::new(&alignment, monotonic::now())),
         watermarks,
         generators: Vec::new(),
-        splits: SplitWatermarks::new(idle_timeout, Instant::now()),
+        splits: SplitWatermarks::new(idle_timeout, monotonic::now()),
         cuts: Vec::new(),
         // Of bounded input the splits are read one after the other.
         look_at: (is_waited_for && idle_timeout.is_none() && !source.source.is_bounded())
-            .then(|| Instant::now() + QUIET),
+            .then(|| monotonic::now() + QUIET),
         began: false,
         early: Vec::new(),
         requested: false,
@@ -91,6 +94,7 @@ pub(crate) fn source_body<S: Batch, B: Batch>(
         paused: false,
         last: None,
         standing: false,
+        paused_at: None,
     }))
 }
 
@@ -206,7 +210,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     }
 
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let known = self.splits.add(&split.id, split.watermark, Instant::now());
+        let known = self.splits.add(&split.id, split.watermark, monotonic::now());
         if let Some(strategy) = &self.watermarks {
             self.generators.push((split.id.clone(), strategy.generator(known)));
         }
@@ -214,17 +218,17 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     }
 
     fn end_split(&mut self, split: &str) {
-        self.splits.end(split, Instant::now());
+        self.splits.end(split, monotonic::now());
         self.generators.retain(|(id, _)| id != split);
     }
 
     fn on_batch(&mut self, split: &str, mut batch: S) -> OperatorResult<()> {
         if self.splits.has_timeout() {
-            let now = Instant::now();
+            let now = monotonic::now();
             self.splits.records(split, now);
             self.check_idle(now)?;
         } else if self.look_at.is_some() {
-            let now = Instant::now();
+            let now = monotonic::now();
             self.splits.records(split, now);
             self.look_for_quiet(now);
         }
@@ -294,7 +298,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     fn align(&mut self) -> bool {
         let progress = self.progress();
         let Some(aligned) = &mut self.aligned else { return false };
-        if let Some(watermark) = aligned.report(progress, Instant::now()) {
+        if let Some(watermark) = aligned.report(progress, monotonic::now()) {
             self.shared.tell(TaskEvent::Progress { task: self.shared.id, watermark });
         }
         aligned.is_ahead(self.splits.watermark())
@@ -306,18 +310,18 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
     }
 
     /// Waits until there may be something to read, a split is idle, or there is something to tell.
-    fn wait(&mut self, until: Option<Timestamp>) -> OperatorResult<()> {
+    fn wait(&mut self, until: Option<Timestamp>) -> OperatorResult<Step> {
         if self.splits.has_timeout() {
-            self.check_idle(Instant::now())?;
+            self.check_idle(monotonic::now())?;
         }
         if self.look_at.is_some() {
-            self.look_for_quiet(Instant::now());
+            self.look_for_quiet(monotonic::now());
         }
         // A reader that asks for a split may get one that is behind.
         if until.is_some() {
             self.advance()?;
             if !self.began {
-                return self.begin();
+                return self.begin().map(|()| Step::Continue);
             }
         }
         let idle_at = self.splits.idle_at();
@@ -328,101 +332,100 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
     /// The clock's time at an instant to come.
     fn clock_at(&self, instant: Instant) -> Timestamp {
-        let left = instant.saturating_duration_since(Instant::now());
+        let left = instant.saturating_duration_since(monotonic::now());
         self.shared.clock.now_ms() + left.as_millis() as i64 + 1
     }
 
-    /// Waits for what the task itself needs, which makes no split idle.
-    fn pause(&mut self, reason: WaitFor) -> OperatorResult<()> {
-        // Nobody else has to wait for as long as this task does.
+    /// Waits for something other than records. That time does not count towards the splits' idle timeout.
+    fn pause(&mut self, reason: WaitFor) -> OperatorResult<Step> {
+        // Until then its consumers read no channel further.
         if !self.began {
-            return self.begin();
+            return self.begin().map(|()| Step::Continue);
         }
-        let start = Instant::now();
+        self.paused_at = Some(monotonic::now());
         let until = self.report_at().map(|at| self.clock_at(at));
-        self.shared.wait(reason, until)?;
-        self.splits.paused(start.elapsed());
-        Ok(())
+        self.shared.wait(reason, until)
+    }
+
+    /// Polls the reader once.
+    fn read(&mut self) -> OperatorResult<Step> {
+        self.shared.metrics.calls.enter(0, Purpose::Read);
+        match self.reader.poll(self.shared.clock.now_ms())? {
+            Poll::Batch { split, batch } => {
+                // Operators learn a restored watermark before the first record that follows it, but no sooner: the reader
+                // may still have been waiting for a split that is behind.
+                self.advance()?;
+                self.on_batch(&split, batch)?;
+                if !self.began {
+                    self.begin()?;
+                }
+            }
+            Poll::SplitEnd(split) => {
+                self.end_split(&split);
+                // Its last rows need not wait for the next split, and the ends of other tables do not overtake them.
+                self.shared.flush()?;
+            }
+            Poll::WaitUntil(due) => return self.wait(Some(due)),
+            Poll::NeedSplit if self.no_more_splits => {
+                if let Some(last) = self.splits.finish() {
+                    self.shared.on_watermark(last)?;
+                }
+                if !self.began {
+                    self.begin()?;
+                } else if self.shared.is_drained() {
+                    self.shared.on_end()?;
+                } else {
+                    return self.shared.wait(WaitFor::Input, None);
+                }
+            }
+            Poll::NeedSplit => {
+                if !self.requested {
+                    self.requested = true;
+                    self.shared.tell(TaskEvent::RequestSplit(self.shared.id));
+                }
+                if self.early.is_empty() {
+                    return self.wait(None);
+                }
+                // A checkpoint does not wait for the enumerator's response.
+                self.begin()?;
+            }
+        }
+        Ok(Step::Continue)
     }
 }
 
 impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
-    fn run(&mut self) -> OperatorResult<Next> {
-        loop {
-            if self.shared.mailbox.is_cancelled() || self.handle_mail()? {
-                return Ok(Next::Exit);
-            }
-            if self.standing {
-                self.pause(WaitFor::Mail)?;
-                continue;
-            }
-            if !self.shared.has_room() {
-                self.pause(WaitFor::Room)?;
-                continue;
-            }
-            if self.shared.finished {
-                self.shared.wait(WaitFor::Input, None)?;
-                continue;
-            }
-            self.shared.before_input()?;
-            let ahead = self.align();
-            if ahead || self.paused || self.last.is_some() {
-                self.pause(WaitFor::Input)?;
-                continue;
-            }
-            if !self.shared.wants_input() {
-                self.pause(WaitFor::Answer)?;
-                continue;
-            }
-            if let Some(split) = self.reader.found() {
-                self.add_split(split)?;
-                continue;
-            }
-            self.shared.metrics.calls.enter(0, Purpose::Read);
-            match self.reader.poll(self.shared.clock.now_ms())? {
-                Poll::Batch { split, batch } => {
-                    // What a checkpoint knows of time, operators know before the first record that follows it. Not sooner: the reader
-                    // may still have been waiting for a split that is behind.
-                    self.advance()?;
-                    self.on_batch(&split, batch)?;
-                    if !self.began {
-                        self.begin()?;
-                    }
-                }
-                Poll::SplitEnd(split) => {
-                    self.end_split(&split);
-                    // Its last rows need not wait until it is known what comes next, and other tables' ends do not overtake them.
-                    self.shared.flush()?;
-                }
-                Poll::WaitUntil(due) => self.wait(Some(due))?,
-                Poll::NeedSplit if self.no_more_splits => {
-                    if let Some(last) = self.splits.finish() {
-                        self.shared.on_watermark(last)?;
-                    }
-                    if !self.began {
-                        self.begin()?;
-                        continue;
-                    }
-                    if self.shared.is_drained() {
-                        self.shared.on_end()?;
-                    } else {
-                        self.shared.wait(WaitFor::Input, None)?;
-                    }
-                }
-                Poll::NeedSplit => {
-                    if !self.requested {
-                        self.requested = true;
-                        self.shared.tell(TaskEvent::RequestSplit(self.shared.id));
-                    }
-                    // No checkpoint waits for whoever answers.
-                    if !self.early.is_empty() {
-                        self.begin()?;
-                        continue;
-                    }
-                    self.wait(None)?;
-                }
-            }
+    fn step(&mut self) -> OperatorResult<Step> {
+        self.shared.resume();
+        if let Some(paused_at) = self.paused_at.take() {
+            self.splits.paused(monotonic::now() - paused_at);
         }
+        if self.shared.mailbox.is_cancelled() || self.handle_mail()? {
+            return Ok(Step::Exit);
+        }
+        if self.standing {
+            return self.pause(WaitFor::Mail);
+        }
+        if self.shared.finished {
+            return self.shared.wait(WaitFor::Input, None);
+        }
+        // Progress is reported under backpressure too: the consumer may be waiting for a source that waits for this report.
+        let ahead = self.align();
+        if !self.shared.has_room() {
+            return self.pause(WaitFor::Room);
+        }
+        self.shared.before_input()?;
+        if ahead || self.paused || self.last.is_some() {
+            return self.pause(WaitFor::Input);
+        }
+        if !self.shared.wants_input() {
+            return self.pause(WaitFor::Answer);
+        }
+        if let Some(split) = self.reader.found() {
+            self.add_split(split)?;
+            return Ok(Step::Continue);
+        }
+        self.read()
     }
 
     fn into_operators(self: Box<Self>) -> Box<dyn Any> {

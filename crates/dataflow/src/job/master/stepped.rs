@@ -126,6 +126,11 @@ impl SteppedMaster {
         matches!(self.stop, Some(Stop::Abandoned))
     }
 
+    /// Whether the job's last checkpoint is complete.
+    pub fn is_finished(&self) -> bool {
+        matches!(self.stop, Some(Stop::Finished))
+    }
+
     /// Why it has failed.
     pub fn failure(&self) -> Option<String> {
         match &self.stop {

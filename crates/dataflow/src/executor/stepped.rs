@@ -1,0 +1,94 @@
+//! An executor and its tasks without threads: the caller decides which of them takes the next step. For deterministic
+//! simulations of the data plane, together with [`monotonic::simulate`].
+
+use std::sync::mpsc;
+use std::time::Instant;
+
+use super::{Event, ExecutorSetup, Runner, TaskExecutor};
+use crate::monotonic;
+use crate::task::driver::{Schedule, TaskDriver};
+use crate::task::{TaskEvent, TaskId};
+
+/// The event loop behind a [`TaskExecutor`].
+pub struct SteppedExecutor {
+    runner: Runner,
+    inbox: mpsc::Receiver<Event>,
+}
+
+impl SteppedExecutor {
+    /// An executor without tasks, and the handle that sends it orders.
+    pub fn new(setup: ExecutorSetup) -> (TaskExecutor, Self) {
+        let (events, inbox) = mpsc::channel();
+        let mut runner = Runner::new(setup, events.clone());
+        runner.stepped = Some(Vec::new());
+        (TaskExecutor { events, thread: None }, Self { runner, inbox })
+    }
+
+    /// Handles the next event. Returns whether there was one.
+    pub fn step(&mut self) -> bool {
+        self.inbox.try_recv().is_ok_and(|event| self.runner.on_event(event).is_continue())
+    }
+
+    /// The tasks that were deployed since the last call, for the caller to schedule.
+    pub fn take_tasks(&mut self) -> impl Iterator<Item = SteppedTask> {
+        let events = &self.runner.events;
+        self.runner.stepped.iter_mut().flat_map(std::mem::take).map(|(graph, setup)| SteppedTask {
+            driver: TaskDriver::new(graph, setup),
+            schedule: Schedule::Now,
+            events: events.clone(),
+        })
+    }
+}
+
+/// What would be a task's thread.
+pub struct SteppedTask {
+    driver: TaskDriver,
+    schedule: Schedule,
+    events: mpsc::Sender<Event>,
+}
+
+impl SteppedTask {
+    /// The subtask that it currently is.
+    pub fn id(&self) -> TaskId {
+        self.driver.id
+    }
+
+    /// Whether its thread would be runnable. A waiting task runs only after a notification or at its deadline, so a
+    /// lost wake-up hangs it here as it would in production.
+    pub fn is_runnable(&mut self) -> bool {
+        if let Schedule::OnSignal(deadline) = self.schedule
+            && (self.driver.signal.take() || deadline.is_some_and(|deadline| deadline <= monotonic::now()))
+        {
+            self.schedule = Schedule::Now;
+        }
+        self.schedule == Schedule::Now
+    }
+
+    /// When it wakes without a notification.
+    pub fn deadline(&self) -> Option<Instant> {
+        match self.schedule {
+            Schedule::OnSignal(deadline) => deadline,
+            Schedule::Now | Schedule::Never => None,
+        }
+    }
+
+    /// Whether it has exited.
+    pub fn has_exited(&self) -> bool {
+        self.schedule == Schedule::Never
+    }
+
+    /// Takes one step if it is runnable. Returns whether it was.
+    pub fn step(&mut self) -> bool {
+        if !self.is_runnable() {
+            return false;
+        }
+        let outcome = self.driver.step();
+        self.schedule = *outcome.as_ref().unwrap_or(&Schedule::Never);
+        if self.has_exited() {
+            let exited = TaskEvent::Exited { task: self.driver.id, failure: outcome.err() };
+            // An executor that is gone has cancelled the task.
+            let _ = self.events.send(Event::Task(exited));
+        }
+        true
+    }
+}

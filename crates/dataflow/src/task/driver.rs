@@ -1,0 +1,78 @@
+//! The life cycle of a task, one step at a time: it opens its operators, runs, and after a rescale may continue as
+//! another subtask.
+//!
+//! A step never blocks on another task. The caller does the waiting: a thread in production, a seeded scheduler in a
+//! simulation.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::{Reassignment, Step, TaskBody, TaskEvent, TaskId, TaskSetup};
+use crate::channel::Signal;
+use crate::error::OperatorResult;
+use crate::graph::JobGraph;
+
+/// When a task wants its next step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Schedule {
+    Now,
+    /// When its signal is notified, or at the deadline.
+    OnSignal(Option<Instant>),
+    /// The task has exited.
+    Never,
+}
+
+enum Phase {
+    /// With the operators of the subtask that it was before, if any.
+    Opening(Box<TaskSetup>, Option<Box<dyn Any>>),
+    Running(Box<dyn TaskBody>),
+    Exited,
+}
+
+/// Drives one task. It stays on the thread that created it, as its operators do.
+pub(crate) struct TaskDriver {
+    pub(crate) id: TaskId,
+    pub(crate) graph: Arc<JobGraph>,
+    pub(crate) signal: Arc<Signal>,
+    phase: Phase,
+}
+
+impl TaskDriver {
+    pub(crate) fn new(graph: Arc<JobGraph>, setup: TaskSetup) -> Self {
+        Self::opening(graph, setup, None)
+    }
+
+    fn opening(graph: Arc<JobGraph>, setup: TaskSetup, operators: Option<Box<dyn Any>>) -> Self {
+        let (id, signal) = (setup.id, setup.mailbox.signal().clone());
+        Self { id, graph, signal, phase: Phase::Opening(Box::new(setup), operators) }
+    }
+
+    /// Takes one step. After an error the task has exited.
+    pub(crate) fn step(&mut self) -> OperatorResult<Schedule> {
+        match std::mem::replace(&mut self.phase, Phase::Exited) {
+            Phase::Opening(setup, operators) => {
+                let events = setup.events.clone();
+                self.phase = Phase::Running((self.graph.vertices[self.id.vertex].body)(*setup, operators)?);
+                tracing::info!("the task runs");
+                events(TaskEvent::Running(self.id));
+                Ok(Schedule::Now)
+            }
+            Phase::Running(mut body) => {
+                let schedule = match body.step()? {
+                    Step::Continue => Schedule::Now,
+                    Step::Wait(deadline) => Schedule::OnSignal(deadline),
+                    Step::Exit => return Ok(Schedule::Never),
+                    Step::Become(reassignment) => {
+                        let Reassignment { graph, setup } = *reassignment;
+                        *self = Self::opening(graph, setup, Some(body.into_operators()));
+                        return Ok(Schedule::Now);
+                    }
+                };
+                self.phase = Phase::Running(body);
+                Ok(schedule)
+            }
+            Phase::Exited => Ok(Schedule::Never),
+        }
+    }
+}
