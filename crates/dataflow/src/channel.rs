@@ -69,6 +69,14 @@ pub trait Sender<B>: Send {
 
     /// Whether the producer may take another step.
     fn has_room(&self) -> bool;
+
+    /// For a producer that has nothing more to send: checks that its elements can still arrive.
+    ///
+    /// # Errors
+    /// When the connection to the consumer's process is lost (recoverable).
+    fn check_connection(&self) -> OperatorResult<()> {
+        Ok(())
+    }
 }
 
 /// The consumer's end of a channel.

@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 
 use crate::batch::Batch;
 use crate::channel::{Receiver, Sender, Signal, in_memory};
+use crate::checkpoint::coordinator::Subtask;
 use crate::element::{Control, Element};
 use crate::error::{Error, OperatorResult};
+use crate::graph::VertexId;
 use crate::key_group::{KeySelector, key_group, subtask_of};
 use crate::monotonic;
 use crate::network::remote::{RemoteReceiver, RemoteSender};
@@ -94,6 +96,7 @@ pub(crate) enum Peer {
 pub(crate) struct EdgeSetup<'a> {
     pub(crate) producers: &'a [Peer],
     pub(crate) consumers: &'a [Peer],
+    pub(crate) consumer_vertex: VertexId,
     pub(crate) max_parallelism: u16,
     pub(crate) capacity_bytes: usize,
     pub(crate) buffer_timeout: Duration,
@@ -118,7 +121,10 @@ impl EdgeSetup<'_> {
 /// An end of an edge, types erased; `None` where the subtask is in another process.
 pub(crate) type EdgeEnd = Option<Box<dyn Any + Send>>;
 
-/// The ends of an edge: an `EdgeOutput<B>` per producer, a `Vec<Box<dyn Receiver<B>>>` per consumer.
+/// One consumer's end of an edge: its channels, each with the index of the producing subtask.
+pub(crate) type EdgeInput<B> = Vec<(usize, Box<dyn Receiver<B>>)>;
+
+/// The ends of an edge: an [`EdgeOutput`] per producer, an [`EdgeInput`] per consumer.
 pub(crate) type EdgeEnds = (Vec<EdgeEnd>, Vec<EdgeEnd>);
 
 /// Makes this process's ends of the channels of an edge of batches `B`.
@@ -129,7 +135,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
     let (producers, consumers) = (setup.producers.len(), setup.consumers.len());
     let owner = |group| subtask_of(group, consumers, setup.max_parallelism) as u32;
     let owners: Arc<[u32]> = (0..setup.max_parallelism).map(owner).collect();
-    let mut receivers: Vec<Vec<Box<dyn Receiver<B>>>> = setup.consumers.iter().map(|_| Vec::new()).collect();
+    let mut receivers: Vec<EdgeInput<B>> = setup.consumers.iter().map(|_| Vec::new()).collect();
     let mut outputs: Vec<EdgeEnd> = Vec::new();
     for (p, producer) in setup.producers.iter().enumerate() {
         let mut channels = Vec::new();
@@ -141,7 +147,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
             let sender: Box<dyn Sender<B>> = match (producer, consumer) {
                 (Peer::Local(producer), Peer::Local(consumer)) => {
                     let (sender, receiver) = in_memory(capacity, producer.clone(), consumer.clone());
-                    receivers[c].push(receiver);
+                    receivers[c].push((p, receiver));
                     sender
                 }
                 (Peer::Local(producer), Peer::Remote(to)) => {
@@ -150,12 +156,13 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
                 }
                 (Peer::Remote(from), Peer::Local(consumer)) => {
                     let frames = setup.network()?.receiver(channel, from, capacity, consumer.clone());
-                    receivers[c].push(Box::new(RemoteReceiver::<B>::new(frames, from.clone())));
+                    receivers[c].push((p, Box::new(RemoteReceiver::<B>::new(frames, from.clone()))));
                     continue;
                 }
                 (Peer::Remote(_), Peer::Remote(_)) => continue,
             };
-            channels.push(PendingChannel { sender, pending: Vec::new(), rows: 0 });
+            let consumer = (setup.consumer_vertex, c);
+            channels.push(PendingChannel { sender, consumer, pending: Vec::new(), rows: 0 });
         }
         if matches!(producer, Peer::Remote(_)) {
             outputs.push(None);
@@ -172,7 +179,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
             targets: Vec::new(),
         })));
     }
-    let end = |(consumer, receivers): (&Peer, Vec<Box<dyn Receiver<B>>>)| -> EdgeEnd {
+    let end = |(consumer, receivers): (&Peer, EdgeInput<B>)| -> EdgeEnd {
         matches!(consumer, Peer::Local(_)).then(|| Box::new(receivers) as Box<dyn Any + Send>)
     };
     Ok((outputs, setup.consumers.iter().zip(receivers).map(end).collect()))
@@ -180,6 +187,7 @@ pub(crate) fn connect<B: Batch>(exchange: &Exchange<B>, setup: &EdgeSetup<'_>) -
 
 struct PendingChannel<B> {
     sender: Box<dyn Sender<B>>,
+    consumer: Subtask,
     pending: Vec<B>,
     rows: usize,
 }
@@ -279,6 +287,16 @@ impl<B: Batch> EdgeOutput<B> {
         self.channels.iter().all(|channel| channel.sender.has_room())
     }
 
+    /// The consumers whose channels have no room.
+    pub(crate) fn full_channels(&self) -> impl Iterator<Item = Subtask> {
+        self.channels.iter().filter(|channel| !channel.sender.has_room()).map(|channel| channel.consumer)
+    }
+
+    /// Fails if the connection of any channel is lost.
+    pub(crate) fn check_connections(&self) -> OperatorResult<()> {
+        self.channels.iter().try_for_each(|channel| channel.sender.check_connection())
+    }
+
     /// Sends it to every channel, after all rows.
     pub(crate) fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
         self.flush()?;
@@ -313,6 +331,7 @@ mod tests {
             let setup = EdgeSetup {
                 producers,
                 consumers,
+                consumer_vertex: 1,
                 max_parallelism: 128,
                 capacity_bytes: 1,
                 buffer_timeout: Duration::ZERO,

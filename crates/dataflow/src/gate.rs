@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use crate::channel::Receiver;
 use crate::element::{Barrier, CheckpointId, Control, Element};
 use crate::error::OperatorResult;
+use crate::stall::WaitReason;
 use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
 struct InputChannel<B> {
@@ -171,6 +172,24 @@ impl<B> Gate<B> {
             return MAX_WATERMARK;
         }
         combined_watermark(self.channels.iter()).unwrap_or(MAX_WATERMARK)
+    }
+
+    /// Why the gate is empty, and the positions of the channels that could change that.
+    pub(crate) fn awaited(&self) -> (WaitReason, impl Iterator<Item = usize>) {
+        let reason = match (self.begun, self.is_aligning(), self.in_order) {
+            (false, ..) => WaitReason::FirstElement,
+            (_, true, _) => WaitReason::Barrier,
+            (.., true) => WaitReason::Watermark,
+            _ => WaitReason::Input,
+        };
+        let limit = self.limit();
+        let is_awaited = move |channel: &InputChannel<B>| match reason {
+            WaitReason::FirstElement => !channel.begun,
+            WaitReason::Barrier => !channel.aligned,
+            WaitReason::Watermark => channel.is_active() && channel.watermark <= limit,
+            _ => !channel.ended,
+        };
+        (reason, (0..self.channels.len()).filter(move |position| is_awaited(&self.channels[*position])))
     }
 
     /// Takes one element from the channels in turn.

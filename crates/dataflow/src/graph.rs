@@ -15,7 +15,7 @@ use crate::checkpoint::inherit::Meaning;
 use crate::element::Element;
 use crate::error::{Error, OperatorError, OperatorResult};
 pub use crate::exchange::Exchange;
-use crate::exchange::{EdgeEnds, EdgeSetup, connect};
+use crate::exchange::{EdgeEnds, EdgeInput, EdgeSetup, connect};
 use crate::hot_key::Sampled;
 use crate::key_group::MAX_MAX_PARALLELISM;
 use crate::metrics::TaskMetrics;
@@ -71,13 +71,13 @@ pub struct Input<I> {
 }
 
 /// Turns a consumer's erased end of an edge into receivers of what its operator takes, for the task that counts here.
-type TakeReceivers<I> = Arc<
-    dyn Fn(Box<dyn Any + Send>, &Arc<TaskMetrics>) -> OperatorResult<Vec<Box<dyn Receiver<I>>>> + Send + Sync,
->;
+type TakeReceivers<I> =
+    Arc<dyn Fn(Box<dyn Any + Send>, &Arc<TaskMetrics>) -> OperatorResult<EdgeInput<I>> + Send + Sync>;
 
 /// An input whose edge may carry another type than its operator takes.
 pub(crate) struct AnyInput<I> {
-    from: (VertexId, usize),
+    /// The producing vertex, and its port.
+    pub(crate) from: (VertexId, usize),
     exchange: &'static str,
     pub(crate) index: usize,
     make: MakeEdge,
@@ -104,15 +104,15 @@ impl<X: Batch> Input<X> {
                 exchange => connect(exchange, &setup),
             }),
             take: Arc::new(move |end, metrics| {
-                let channels = end.downcast::<Vec<Box<dyn Receiver<X>>>>().map_err(|_| {
+                let channels = end.downcast::<EdgeInput<X>>().map_err(|_| {
                     OperatorError::fatal("an edge carries another type than its consumer takes")
                 })?;
-                let converted = channels.into_iter().map(|channel| {
+                let converted = channels.into_iter().map(|(producer, channel)| {
                     let channel = match &keys {
                         Some(keys) => Sampled::boxed(channel, keys.clone(), metrics.clone()),
                         None => channel,
                     };
-                    Box::new(Converted(channel, convert)) as Box<dyn Receiver<I>>
+                    (producer, Box::new(Converted(channel, convert)) as Box<dyn Receiver<I>>)
                 });
                 Ok(converted.collect())
             }),

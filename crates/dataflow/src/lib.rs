@@ -53,6 +53,8 @@ pub mod side_output;
 pub mod sink;
 pub mod source;
 pub mod spill;
+#[doc(hidden)]
+pub mod stall;
 pub mod state;
 pub mod store;
 pub mod task;

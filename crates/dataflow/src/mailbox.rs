@@ -6,10 +6,12 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use crate::channel::{Signal, lock};
 use crate::element::{Barrier, CheckpointId};
 use crate::source::Assignment;
+use crate::stall::Wait;
 use crate::task::Reassignment;
 use crate::time::Timestamp;
 
@@ -42,6 +44,8 @@ pub(crate) struct Mailbox {
     mail: Mutex<VecDeque<Mail>>,
     cancelled: AtomicBool,
     signal: Arc<Signal>,
+    /// In the other direction: what the task waits for, and since when, if it has stopped making progress.
+    wait: Mutex<Option<(Wait, Instant)>>,
 }
 
 impl Mailbox {
@@ -64,6 +68,14 @@ impl Mailbox {
     pub(crate) fn cancel(&self) {
         self.cancelled.store(true, Ordering::Release);
         self.signal.notify();
+    }
+
+    pub(crate) fn publish_wait(&self, wait: Option<(Wait, Instant)>) {
+        *lock(&self.wait) = wait;
+    }
+
+    pub(crate) fn published_wait(&self) -> Option<(Wait, Instant)> {
+        lock(&self.wait).clone()
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::batch::Batch;
+use crate::checkpoint::coordinator::Subtask;
 use crate::element::Control;
 use crate::error::{OperatorError, OperatorResult};
 use crate::exchange::EdgeOutput;
@@ -46,6 +47,8 @@ pub(crate) trait SidePort {
     fn flush(&mut self) -> OperatorResult<()>;
     fn flush_deadline(&self) -> Option<Instant>;
     fn has_room(&self) -> bool;
+    fn full_channels(&self) -> Vec<Subtask>;
+    fn check_connections(&self) -> OperatorResult<()>;
     fn broadcast(&mut self, control: &Control) -> OperatorResult<()>;
 }
 
@@ -80,6 +83,14 @@ impl<B: Batch> SidePort for TypedSidePort<B> {
         self.edges.0.iter().all(EdgeOutput::has_room)
     }
 
+    fn full_channels(&self) -> Vec<Subtask> {
+        self.edges.0.iter().flat_map(EdgeOutput::full_channels).collect()
+    }
+
+    fn check_connections(&self) -> OperatorResult<()> {
+        self.edges.0.iter().try_for_each(EdgeOutput::check_connections)
+    }
+
     fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
         self.edges.0.iter_mut().try_for_each(|edge| edge.broadcast(control))
     }
@@ -105,6 +116,18 @@ impl<B: Batch> TaskOutput<B> {
 
     pub(crate) fn has_room(&self) -> bool {
         self.edges.0.iter().all(EdgeOutput::has_room) && self.sides.iter().all(|side| side.has_room())
+    }
+
+    /// The consumers whose channels have no room.
+    pub(crate) fn full_channels(&self) -> impl Iterator<Item = Subtask> {
+        let sides = self.sides.iter().flat_map(|side| side.full_channels());
+        self.edges.0.iter().flat_map(EdgeOutput::full_channels).chain(sides)
+    }
+
+    /// Fails if the connection of any channel is lost.
+    pub(crate) fn check_connections(&self) -> OperatorResult<()> {
+        self.edges.0.iter().try_for_each(EdgeOutput::check_connections)?;
+        self.sides.iter().try_for_each(|side| side.check_connections())
     }
 
     /// When rows that wait to be coalesced must be sent at the latest.

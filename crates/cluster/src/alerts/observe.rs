@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::notice::Kind;
+use streamkeeper_dataflow::stall::STALL_MESSAGE;
 
 use super::core::Cause;
 use super::rules::{
-    BACK_PRESSURE, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS, MALFORMED_ROWS, ROWS_LOST, Rule, SKEW,
-    SLOTS, TASK_HANGS,
+    BACK_PRESSURE, DEADLOCK, EVENT_TIME, JOB_FAILED, JOB_RESTARTS, LATE_ROWS, MALFORMED_ROWS, ROWS_LOST,
+    Rule, SKEW, SLOTS, TASK_HANGS,
 };
 use super::settings::Settings;
 use super::{checkpoints, tasks};
@@ -128,6 +129,7 @@ impl Memory {
         self.0.retain(|id, _| live.contains_key(&**id));
         causes.extend(failed(&jobs, settings, now));
         causes.extend(jobs.iter().filter_map(|job| lost(job, settings, now)));
+        causes.extend(live.values().filter_map(|job| deadlocked(job, settings, now)));
         for job in live.into_values() {
             let known = self.0.entry(job.id.clone()).or_insert_with(|| OfJob {
                 since: now,
@@ -186,6 +188,14 @@ fn lost(job: &JobView, settings: &Settings, now: i64) -> Option<Cause> {
     let last = job.notices.iter().filter(of_late).max_by_key(|notice| notice.last_ms)?;
     let text = Some(format!("{}: {}", called(job), last.sentence()));
     Some(Cause { happened: Some(last.last_ms), ..Cause::new(&ROWS_LOST, &*job.id, text) })
+}
+
+/// The latest deadlock of a job, if it is recent.
+fn deadlocked(job: &JobView, settings: &Settings, now: i64) -> Option<Cause> {
+    let last = job.failures.entries.iter().rfind(|failure| failure.message.starts_with(STALL_MESSAGE))?;
+    let text = Some(format!("{}: {}", called(job), last.message));
+    let cause = Cause { happened: Some(last.at_ms), ..Cause::new(&DEADLOCK, &*job.id, text) };
+    (now - last.at_ms < settings.time_ms(&DEADLOCK)).then_some(cause)
 }
 
 /// A rule, and what was seen, if it can be told.
@@ -356,6 +366,20 @@ mod tests {
         let again = JobView { submitted_ms: 7_000, ..job("b") };
         assert!(look(vec![failed.clone(), again.clone()], 8_000).is_empty());
         assert_eq!(look(vec![failed, JobView { name: "other".into(), ..again }], 8_000), ["job-failed"]);
+    }
+
+    #[test]
+    fn a_deadlock_is_alerted_for_ten_minutes() {
+        let mut stalled = job("a");
+        let message = format!("{STALL_MESSAGE}: a is backpressured by b");
+        Arc::make_mut(&mut stalled.failures).add(Failure {
+            at_ms: 0,
+            message,
+            task: None,
+            worker: String::new(),
+        });
+        assert_eq!(names(&mut Memory::default(), vec![stalled.clone()], 599 * SECOND), ["deadlock"]);
+        assert!(names(&mut Memory::default(), vec![stalled], 600 * SECOND).is_empty());
     }
 
     #[test]

@@ -100,7 +100,7 @@ pub const JOB_RESTARTS: Rule = Rule {
     time: Time::Within(10 * MINUTE),
     means: "after each restart it repeats its work since the last checkpoint, and falls behind",
     change: "see the causes: streamkeeper events JOB",
-    follows: &["taskmanagers-die", "taskmanager-lost"],
+    follows: &["taskmanagers-die", "taskmanager-lost", "deadlock"],
 };
 
 /// No checkpoint completes.
@@ -178,6 +178,18 @@ pub const TASK_HANGS: Rule = Rule {
     time: Time::For(0),
     means: "its job stands still, and completes no checkpoint",
     change: "see whether what it names answers: the database, the disk, the function",
+    follows: &[],
+};
+
+/// The tasks of a job were deadlocked.
+pub const DEADLOCK: Rule = Rule {
+    name: "deadlock",
+    severity: Severity::Error,
+    when: "tasks of a job all waited for one another for 30 s",
+    threshold: None,
+    time: Time::Within(10 * MINUTE),
+    means: "their region restarted from the last checkpoint, if the restart strategy allowed it",
+    change: "check the network between the TaskManagers of the tasks that the alert names; if it is healthy, report a bug with that wait cycle",
     follows: &[],
 };
 
@@ -410,13 +422,14 @@ pub const CERTIFICATE: Rule = Rule {
 };
 
 /// All of them.
-pub const RULES: [Rule; 25] = [
+pub const RULES: [Rule; 26] = [
     JOB_FAILED,
     JOB_RESTARTS,
     NO_CHECKPOINT,
     SLOW_CHECKPOINT,
     EVENT_TIME,
     TASK_HANGS,
+    DEADLOCK,
     SKEW,
     BACK_PRESSURE,
     LATE_ROWS,

@@ -193,6 +193,7 @@ fn tell(context: &Context, master: &JobHandle, command: MasterCommand) {
     match command {
         MasterCommand::Cancel => master.cancel(),
         MasterCommand::Report(worker, report) => master.report(&worker, report),
+        MasterCommand::Blocked(worker, blocked) => master.report_blocked(&worker, blocked),
         MasterCommand::WorkerLost(worker) => master.worker_lost(&worker),
         MasterCommand::ResourcesChanged => master.resources_changed(),
         MasterCommand::Trigger(trigger, purpose) => {

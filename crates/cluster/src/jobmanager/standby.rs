@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::event::Event;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
-use crate::rpc::message::{FromLeader, FromTaskManager, Hello, PROTOCOL, Role};
+use crate::rpc::message::{FromLeader, FromTaskManager, Hello, MIN_PROTOCOL, Role};
 use crate::rpc::server::connect;
 use crate::rpc::stream::{RpcTls, Stream};
 
@@ -89,7 +89,8 @@ impl Standby {
     /// Tries, on a thread of its own, until the leader is reached, or dead, or not to be watched any more.
     fn reach(&self, epoch: u64, address: String) {
         let role = Role::Standby { id: self.id.clone() };
-        let hello = Hello { protocol: PROTOCOL, cluster: self.cluster.clone(), role };
+        // A standby exchanges only heartbeats, which every version has.
+        let hello = Hello { protocol: MIN_PROTOCOL, cluster: self.cluster.clone(), role };
         let (events, watched, tls) = (self.events.clone(), self.watched.clone(), self.tls.clone());
         let reach = move || {
             while watched.load(Ordering::Acquire) == epoch {

@@ -172,8 +172,9 @@ impl Link {
         let outbox = std::mem::replace(&mut state.outbox, Outbox::new());
         let receivers = std::mem::take(&mut state.receivers);
         let tasks = std::mem::take(&mut state.tasks);
-        drop(state);
+        // Under the lock, so that a sender that sees the loss has room.
         outbox.wakers().for_each(|end| end.wake());
+        drop(state);
         for end in receivers.into_values() {
             lock(&end.state).lost = Some(reason.clone());
             end.consumer.notify();
@@ -257,12 +258,9 @@ impl FrameSender for LinkSender {
             )));
         }
         let mut state = lock(&self.link.state);
-        if let Some(reason) = &state.lost {
-            // Without room the receiver had left before, and nobody waits for this.
-            return match self.end.has_room.load(Ordering::Acquire) {
-                true => Err(OperatorError::recoverable(reason)),
-                false => Ok(()),
-            };
+        if state.lost.is_some() {
+            drop(state);
+            return self.check_connection();
         }
         // Under the lock, so that this is not written over what a grant says later.
         let has_room = state.outbox.push(self.key, kind, parts, monotonic::now());
@@ -274,6 +272,14 @@ impl FrameSender for LinkSender {
 
     fn has_room(&self) -> bool {
         self.end.has_room.load(Ordering::Acquire)
+    }
+
+    fn check_connection(&self) -> OperatorResult<()> {
+        match &lock(&self.link.state).lost {
+            // A sender of a lost link has no room only if its receiver had left before, and wants no more frames.
+            Some(reason) if self.has_room() => Err(OperatorError::recoverable(reason)),
+            _ => Ok(()),
+        }
     }
 }
 

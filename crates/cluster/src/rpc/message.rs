@@ -9,19 +9,26 @@ use streamkeeper_dataflow::calls::LastingCall;
 use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker, WorkerId};
 use streamkeeper_dataflow::hot_key::HotKey;
 use streamkeeper_dataflow::results;
+use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::task::TaskId;
 
 use crate::job_id::JobId;
 use crate::logs::{LogFile, LogFiles, LogPiece};
 use crate::process::ProcessStatus;
 
-/// The version of the messages. Both sides must have the same one.
-pub(crate) const PROTOCOL: u32 = 8;
+/// The version of the messages. Version 9 adds [`FromTaskManager::Blocked`].
+pub(crate) const PROTOCOL: u32 = 9;
+
+/// The version of the previous release, which this one speaks too. That release accepts no other.
+pub(crate) const MIN_PROTOCOL: u32 = 8;
+
+/// How the [refusal](Welcome::Refused) of another version begins, in every release.
+pub(crate) const PROTOCOL_REFUSAL: &str = "this build speaks protocol";
 
 /// The first frame, from who connects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
-    /// [`PROTOCOL`].
+    /// The version that the connection is to use: from [`MIN_PROTOCOL`] to [`PROTOCOL`].
     pub(crate) protocol: u32,
     /// The cluster's place in ZooKeeper.
     pub(crate) cluster: String,
@@ -130,6 +137,8 @@ pub(crate) enum FromTaskManager {
     Log(u64, LogReply),
     /// Rows of a query, in answer to the request with this number.
     Results(u64, results::Reply),
+    /// The job's blocked tasks, for stall detection. Since version 9.
+    Blocked(JobId, BlockedTasks),
 }
 
 /// What is asked of a TaskManager's log.

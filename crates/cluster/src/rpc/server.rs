@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::frame;
-use super::message::{Hello, PROTOCOL, Welcome};
+use super::message::{Hello, MIN_PROTOCOL, PROTOCOL, PROTOCOL_REFUSAL, Welcome};
 use super::stream::{RpcTls, Stream};
 use crate::lock::lock;
 use crate::misfit::{self, Side};
@@ -142,8 +142,8 @@ fn greet(socket: TcpStream, place: Place, cluster: &str, tls: &RpcTls, on_hello:
     let hello: Hello = frame::read(&mut stream, &mut Vec::new())?;
     // A connection ends for the other side once nobody here has it.
     drop(place);
-    let refusal = if hello.protocol != PROTOCOL {
-        format!("this build speaks protocol {PROTOCOL}, not {}", hello.protocol)
+    let refusal = if !(MIN_PROTOCOL..=PROTOCOL).contains(&hello.protocol) {
+        format!("{PROTOCOL_REFUSAL} {MIN_PROTOCOL} to {PROTOCOL}, not {}", hello.protocol)
     } else if hello.cluster != cluster {
         format!("this is cluster {cluster}, not {}", hello.cluster)
     } else {
@@ -186,6 +186,20 @@ pub(crate) fn connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<
             misfit::warn(format!("the JobManager at {address}"), &reason);
         }
     })
+}
+
+/// As [`connect`], but falls back to [`MIN_PROTOCOL`] if the JobManager rejects the version in `hello`, and records that there.
+///
+/// # Errors
+/// As [`connect`].
+pub(crate) fn negotiate(address: &str, tls: &RpcTls, hello: &mut Hello) -> io::Result<(Stream, u64)> {
+    match connect(address, tls, hello) {
+        Err(refusal) if refusal.to_string().starts_with(PROTOCOL_REFUSAL) => {
+            hello.protocol = MIN_PROTOCOL;
+            connect(address, tls, hello)
+        }
+        reached => reached,
+    }
 }
 
 fn try_connect(address: &str, tls: &RpcTls, hello: &Hello) -> io::Result<(Stream, u64)> {

@@ -58,7 +58,7 @@ impl HostedJob {
         let storage = storage.map_err(failure)?;
         let metrics = metrics_of(&graph);
         let config = job_config(&planned.name, open.lineage.clone(), &planned.settings, planned.config);
-        let job = open.job;
+        let (job, shell) = (open.job, events.clone());
         let setup = ExecutorSetup {
             graph: graph.clone(),
             job: job.0,
@@ -76,6 +76,7 @@ impl HostedJob {
             reports: Box::new(move |report| drop(events.send(Event::Report(job, instance, report)))),
         };
         let executor = TaskExecutor::start(setup).map_err(failure)?;
+        executor.on_blocked(move |blocked| drop(shell.send(Event::Blocked(job, blocked))));
         Ok(Self {
             open,
             instance,

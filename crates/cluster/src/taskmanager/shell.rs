@@ -13,6 +13,7 @@ use streamkeeper_dataflow::executor::cancellation::left_behind;
 use streamkeeper_dataflow::executor::order::{Inventory, Order, Report, Worker};
 use streamkeeper_dataflow::network::Network;
 use streamkeeper_dataflow::results::Reply;
+use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::block_on;
 use tokio::sync::watch;
@@ -29,9 +30,10 @@ use crate::process::ProcessMeter;
 use crate::rpc::Heartbeat;
 use crate::rpc::connection::{self, Connection};
 use crate::rpc::message::{
-    Command, FromLeader, FromTaskManager, Hello, LogRequest, OpenJob, PROTOCOL, Registration, Role, STRANGER,
+    Command, FromLeader, FromTaskManager, Hello, LogRequest, MIN_PROTOCOL, OpenJob, PROTOCOL, Registration,
+    Role, STRANGER,
 };
-use crate::rpc::server::connect;
+use crate::rpc::server::negotiate;
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::time::{monotonic_ms, now_ms};
 
@@ -45,12 +47,14 @@ const MAX_TOLD: usize = 20;
 pub(super) enum Event {
     /// Something for the link.
     Link(link::Event),
-    /// The attempt with this number has reached a leader, of this epoch, or not.
-    Reached(u64, io::Result<(Stream, u64)>),
+    /// The attempt with this number has reached a leader, of this epoch and with this protocol version, or not.
+    Reached(u64, io::Result<(Stream, u64, u32)>),
     /// From the leader, by the connection of this attempt.
     Rpc(u64, connection::Event<FromLeader>),
     /// From an instance of a job here.
     Report(JobId, u64, Report),
+    /// The blocked tasks of a job here.
+    Blocked(JobId, BlockedTasks),
     /// What an instance of a job has, for the connection of this attempt, in answer to the request with this number.
     Inventory(JobId, u64, u64, u64, Inventory),
     /// A job is planned, and can be run here, or cannot.
@@ -90,8 +94,10 @@ pub(super) struct Shell {
     /// Of the leader that this is registered with, for what tasks log.
     epoch: Arc<AtomicU64>,
     /// What the last attempt reached, until it is taken over.
-    reached: Option<Stream>,
+    reached: Option<(Stream, u32)>,
     connection: Option<(u64, Connection)>,
+    /// The protocol version of the connection.
+    protocol: u32,
     jobs: BTreeMap<JobId, HostedJob>,
     /// Jobs that are being planned, or whose tasks are being stopped.
     pending: BTreeMap<JobId, Pending>,
@@ -113,6 +119,7 @@ impl Shell {
             epoch: Arc::default(),
             reached: None,
             connection: None,
+            protocol: PROTOCOL,
             jobs: BTreeMap::new(),
             pending: BTreeMap::new(),
             failed: BTreeMap::new(),
@@ -153,8 +160,8 @@ impl Shell {
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Link(event) => self.step(event),
-            Event::Reached(attempt, Ok((stream, epoch))) => {
-                self.reached = Some(stream);
+            Event::Reached(attempt, Ok((stream, epoch, protocol))) => {
+                self.reached = Some((stream, protocol));
                 self.step(link::Event::Connected(attempt, epoch));
                 self.reached = None;
             }
@@ -181,6 +188,14 @@ impl Shell {
                 // What is not sent is in the next inventory.
                 let Some(attempt) = here.and_then(|here| here.reported_on) else { return };
                 self.send(attempt, &FromTaskManager::Report(job, report));
+            }
+            Event::Blocked(job, blocked) => {
+                // The report is repeated, so it need not wait for a connection. An older leader has no stall detection.
+                if let Some((attempt, _)) = self.connection
+                    && self.protocol > MIN_PROTOCOL
+                {
+                    self.send(attempt, &FromTaskManager::Blocked(job, blocked));
+                }
             }
             Event::Inventory(job, instance, attempt, request, inventory) => {
                 let here = self.jobs.get_mut(&job).filter(|here| here.instance == instance);
@@ -228,15 +243,19 @@ impl Shell {
         let tls = self.setup.tls.clone();
         let reach = move || {
             let proof = block_on(key.shown()).map_or_else(String::new, |key| prove(&key, id.as_bytes()));
-            let hello = Hello { protocol: PROTOCOL, cluster, role: Role::TaskManager { id, epoch, proof } };
-            let reached = connect(&address, &tls, &hello);
+            let mut hello =
+                Hello { protocol: PROTOCOL, cluster, role: Role::TaskManager { id, epoch, proof } };
+            let reached = negotiate(&address, &tls, &mut hello);
             if let Err(refused) = &reached
                 && refused.to_string() == STRANGER
                 && block_on(key.doubt())
             {
                 misfit::warn(format!("the JobManager at {address}"), STRANGER);
             }
-            let _ = events.send(Event::Reached(attempt, reached));
+            let _ = events.send(Event::Reached(
+                attempt,
+                reached.map(|(stream, epoch)| (stream, epoch, hello.protocol)),
+            ));
         };
         if let Err(error) = std::thread::Builder::new().name("rpc-connect".into()).spawn(reach) {
             let _ = failed.send(Event::Reached(attempt, Err(error)));
@@ -251,7 +270,8 @@ impl Shell {
 
     /// Takes the new connection over: says who is here, and what runs here.
     fn register(&mut self) {
-        let Some(stream) = self.reached.take() else { return };
+        let Some((stream, protocol)) = self.reached.take() else { return };
+        self.protocol = protocol;
         let attempt = self.link.attempt();
         let events = self.events.clone();
         let on_event = move |event| drop(events.send(Event::Rpc(attempt, event)));

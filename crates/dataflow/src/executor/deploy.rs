@@ -245,6 +245,7 @@ impl Runner {
                 let (senders, receivers) = (edge.make)(EdgeSetup {
                     producers: &peers(v),
                     consumers: &peers(edge.to),
+                    consumer_vertex: edge.to,
                     max_parallelism: graph.max_parallelism,
                     capacity_bytes: self.setup.channel_capacity_bytes,
                     buffer_timeout: self.setup.buffer_timeout,

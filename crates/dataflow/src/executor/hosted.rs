@@ -15,6 +15,7 @@ use super::reassign::common;
 use crate::element::{Barrier, CheckpointId};
 use crate::mailbox::{Mail, Mailbox};
 use crate::source::Assignment;
+use crate::stall::Wait;
 use crate::task::{Reassignment, TaskId};
 use crate::time::Timestamp;
 
@@ -109,6 +110,11 @@ impl Hosted {
 
     pub(super) fn send(&self, mail: Mail) {
         self.mailbox.send(mail);
+    }
+
+    /// What it waits for and since when, if it has stopped making progress.
+    pub(super) fn published_wait(&self) -> Option<(Wait, Instant)> {
+        self.mailbox.published_wait()
     }
 
     pub(super) fn cancel(&mut self) {

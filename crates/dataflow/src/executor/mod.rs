@@ -12,6 +12,7 @@
 //! - `reassign`: which task that stands still becomes which
 //! - `hosted`: what is known of a task that runs here
 //! - `snapshots`: from the tasks' snapshots to one object per checkpoint
+//! - `stall_reports`: which tasks are blocked, for stall detection
 //! - `stepped`: the same executor and tasks without threads, for simulations
 
 pub mod cancellation;
@@ -20,6 +21,7 @@ mod hosted;
 pub mod order;
 mod reassign;
 mod snapshots;
+mod stall_reports;
 #[doc(hidden)]
 pub mod stepped;
 
@@ -35,6 +37,7 @@ use self::cancellation::Cancellation;
 use self::hosted::{Hosted, Parted, Standing};
 use self::order::{Inventory, Order, Report, TaskState, Worker};
 use self::snapshots::Snapshots;
+use self::stall_reports::StallReports;
 use crate::checkpoint::coordinator::Subtask;
 use crate::checkpoint::manifest::StateEntry;
 use crate::checkpoint::storage::CheckpointStorage;
@@ -45,6 +48,7 @@ use crate::mailbox::Mail;
 use crate::metrics::TaskMetrics;
 use crate::network::Network;
 use crate::notice::{Notice, Notices};
+use crate::stall::BlockedTasks;
 use crate::task::{TaskEvent, TaskId, TaskSetup};
 use crate::time::Clock;
 
@@ -112,6 +116,7 @@ enum Event {
     Replan(Plan),
     Pause(bool),
     Notice(Notice),
+    ReportStalls(StallReports),
     /// Nobody waits longer for its tasks than this.
     Close(Option<Duration>),
 }
@@ -157,6 +162,12 @@ impl TaskExecutor {
     /// those after it are not.
     pub fn with_inventory(&self, take: impl FnOnce(Inventory) + Send + 'static) {
         self.tell(Event::Inventory(Box::new(take)));
+    }
+
+    /// Calls `listener` at intervals with the tasks that are blocked, for the master's stall detection.
+    #[doc(hidden)]
+    pub fn on_blocked(&self, listener: impl FnMut(BlockedTasks) + Send + 'static) {
+        self.tell(Event::ReportStalls(StallReports::new(Box::new(listener))));
     }
 
     /// The master is gone, and with it what it had in flight: no task waits for a barrier that may never come.
@@ -213,6 +224,7 @@ struct Runner {
     told_restoring: Option<Instant>,
     completed_checkpoint: CheckpointId,
     paused: bool,
+    stall_reports: Option<StallReports>,
     /// In a [simulation](stepped), which starts no threads: the deployed tasks that its scheduler has yet to take.
     stepped: Option<Vec<(Arc<JobGraph>, TaskSetup)>>,
 }
@@ -233,14 +245,15 @@ impl Runner {
             told_restoring: None,
             completed_checkpoint: 0,
             paused: false,
+            stall_reports: None,
             stepped: None,
         }
     }
 
     fn run(mut self, inbox: &mpsc::Receiver<Event>) {
         loop {
-            let due = self.tasks.values().filter_map(|task| task.next_due(&self.setup.cancellation)).min();
-            let event = match due {
+            self.report_blocked_tasks();
+            let event = match self.next_due() {
                 None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(due) => inbox.recv_timeout(due.saturating_duration_since(Instant::now())),
             };
@@ -257,6 +270,12 @@ impl Runner {
         }
     }
 
+    /// When there is something to do without an event.
+    fn next_due(&self) -> Option<Instant> {
+        let cancelled = self.tasks.values().filter_map(|task| task.next_due(&self.setup.cancellation));
+        cancelled.chain(self.stall_reports.as_ref().map(|reports| reports.due)).min()
+    }
+
     fn on_event(&mut self, event: Event) -> ControlFlow<()> {
         match event {
             Event::Order(order) => self.on_order(order),
@@ -267,6 +286,7 @@ impl Runner {
             Event::Replan(plan) => self.replan(plan),
             Event::Pause(pause) => self.pause(pause),
             Event::Notice(notice) => self.report(Report::Notice(notice)),
+            Event::ReportStalls(reports) => self.stall_reports = Some(reports),
             Event::Close(most) => {
                 let cancellation = &mut self.setup.cancellation;
                 *cancellation = most.map_or(*cancellation, |most| cancellation.at_most(most));

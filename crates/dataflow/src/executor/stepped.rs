@@ -26,7 +26,13 @@ impl SteppedExecutor {
 
     /// Handles the next event. Returns whether there was one.
     pub fn step(&mut self) -> bool {
+        self.runner.report_blocked_tasks();
         self.inbox.try_recv().is_ok_and(|event| self.runner.on_event(event).is_continue())
+    }
+
+    /// When it wants a step without an event.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.runner.next_due()
     }
 
     /// The tasks that were deployed since the last call, for the caller to schedule.

@@ -50,6 +50,14 @@ impl AlignmentGroups {
         if self.slowest(&group) == before { Vec::new() } else { self.limits(&group) }
     }
 
+    /// The members that hold back the group of `subtask`.
+    pub(super) fn slowest_members(&self, subtask: Subtask) -> Vec<Subtask> {
+        let Some(Member { group, .. }) = self.members.get(&subtask) else { return Vec::new() };
+        let slowest = self.slowest(group);
+        let members = self.members.iter().filter(|(_, m)| m.group == *group && m.watermark == slowest);
+        members.map(|(subtask, _)| *subtask).collect()
+    }
+
     fn slowest(&self, group: &str) -> Timestamp {
         let members = self.members.values().filter(|member| member.group == group);
         members.map(|member| member.watermark).min().unwrap_or(MAX_WATERMARK)

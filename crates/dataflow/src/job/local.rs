@@ -77,6 +77,9 @@ pub fn start(
             let _ = reports.send(MasterEvent::Report(ONLY.into(), report));
         }),
     })?;
+    let master = events.clone();
+    // As with reports.
+    executor.on_blocked(move |blocked| drop(master.send(MasterEvent::Blocked(ONLY.into(), blocked))));
     let setup = MasterSetup {
         graph,
         config,

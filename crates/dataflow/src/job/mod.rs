@@ -43,6 +43,7 @@ use crate::graph::JobGraph;
 use crate::live_config::ConfigSnapshot;
 use crate::metrics::{JobMetrics, TaskMetrics};
 use crate::restart::RestartStrategy;
+use crate::stall::BlockedTasks;
 use crate::time::{Clock, SystemClock};
 
 /// How a job is run.
@@ -173,6 +174,12 @@ impl JobHandle {
     /// A worker tells something.
     pub fn report(&self, worker: &WorkerId, report: Report) {
         self.tell(MasterEvent::Report(worker.clone(), report));
+    }
+
+    /// Passes on a worker's blocked tasks, for stall detection.
+    #[doc(hidden)]
+    pub fn report_blocked(&self, worker: &WorkerId, blocked: BlockedTasks) {
+        self.tell(MasterEvent::Blocked(worker.clone(), blocked));
     }
 
     /// A worker is gone, and all the tasks that it had.

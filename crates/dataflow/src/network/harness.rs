@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use super::{EdgeId, Network};
 use crate::batch::Batch;
-use crate::channel::{Receiver, Signal};
+use crate::channel::Signal;
 use crate::element::{Control, Element};
 use crate::error::{Error, OperatorError, OperatorResult};
-use crate::exchange::{EdgeOutput, EdgeSetup, Exchange, Peer, connect};
+use crate::exchange::{EdgeInput, EdgeOutput, EdgeSetup, Exchange, Peer, connect};
 
 /// How long a producer waits for room, at most.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ pub struct Producer<B> {
 
 /// A consuming subtask's end of an edge.
 pub struct Consumer<B> {
-    channels: Vec<Box<dyn Receiver<B>>>,
+    channels: EdgeInput<B>,
     signal: Arc<Signal>,
 }
 
@@ -61,6 +61,7 @@ impl<B: Batch> Edge<'_, B> {
             &EdgeSetup {
                 producers: &producers,
                 consumers: &consumers,
+                consumer_vertex: 0,
                 max_parallelism: 128,
                 capacity_bytes: self.capacity_bytes,
                 buffer_timeout: Duration::from_millis(100),
@@ -81,7 +82,7 @@ impl<B: Batch> Edge<'_, B> {
             ends.0.push(output.transpose()?.map(|output| Producer { output: *output, signal }));
         }
         for (input, signal) in inputs.into_iter().zip(signals(consumers)) {
-            let input = input.map(|end| end.downcast::<Vec<Box<dyn Receiver<B>>>>().map_err(|_| wrong()));
+            let input = input.map(|end| end.downcast::<EdgeInput<B>>().map_err(|_| wrong()));
             ends.1.push(input.transpose()?.map(|channels| Consumer { channels: *channels, signal }));
         }
         Ok(ends)
@@ -135,7 +136,7 @@ impl<B: Batch> Consumer<B> {
     pub fn receive(&mut self, channel: usize, timeout: Duration) -> OperatorResult<Element<B>> {
         let deadline = Instant::now() + timeout;
         loop {
-            if let Some(element) = self.channels[channel].receive()? {
+            if let Some(element) = self.channels[channel].1.receive()? {
                 return Ok(element);
             }
             if Instant::now() >= deadline {

@@ -96,6 +96,14 @@ pub trait FrameSender: Send {
     /// Whether the producer may take another step: so when less than the capacity is on its way or waits to be consumed,
     /// and when sending would fail.
     fn has_room(&self) -> bool;
+
+    /// Checks that the frames that were sent can still arrive.
+    ///
+    /// # Errors
+    /// When the connection is lost (recoverable, names the peer).
+    fn check_connection(&self) -> OperatorResult<()> {
+        Ok(())
+    }
 }
 
 /// The consumer's end of a channel from another process. Dropping it tells the producer that nothing more is wanted.

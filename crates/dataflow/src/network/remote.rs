@@ -56,6 +56,10 @@ impl<B: Batch> Sender<B> for RemoteSender<B> {
     fn has_room(&self) -> bool {
         self.frames.has_room()
     }
+
+    fn check_connection(&self) -> OperatorResult<()> {
+        self.frames.check_connection()
+    }
 }
 
 pub(crate) struct RemoteReceiver<B: Batch> {

@@ -10,6 +10,7 @@ mod operator;
 mod shared;
 mod source;
 mod splits;
+mod wait_tracker;
 
 use std::any::Any;
 use std::collections::BTreeSet;

@@ -4,6 +4,7 @@ use std::any::Any;
 
 use crate::batch::{Batch, Rows};
 use crate::channel::Receiver;
+use crate::checkpoint::coordinator::Subtask;
 use crate::element::{Barrier, BarrierKind};
 use crate::error::{OperatorError, OperatorResult};
 use crate::fault;
@@ -11,12 +12,15 @@ use crate::gate::{Gate, GateEvent};
 use crate::graph::{AnyInput, OperatorNode};
 use crate::mailbox::Mail;
 use crate::side_output::SideOutputs;
+use crate::stall::Wait;
 use crate::task::shared::{Operators, Shared, WaitFor};
 use crate::task::{Step, TaskBody, TaskSetup};
 
 struct OperatorTask<I, O> {
     shared: Shared<I, O>,
     gate: Gate<I>,
+    /// The producer of each of the gate's channels.
+    producers: Vec<Subtask>,
     /// Consumers know that the inputs have begun.
     began: bool,
     /// All channels have ended; what is in flight has not.
@@ -35,9 +39,12 @@ pub(crate) fn operator_body<I: Rows, O: Batch>(
     kept: Option<Box<dyn Any>>,
 ) -> OperatorResult<Box<dyn TaskBody>> {
     let mut receivers: Vec<(usize, Box<dyn Receiver<I>>)> = Vec::new();
+    let mut producers = Vec::new();
     for (input, end) in inputs.iter().zip(std::mem::take(&mut setup.inputs)) {
-        receivers
-            .extend((input.take)(end, &setup.metrics)?.into_iter().map(|channel| (input.index, channel)));
+        for (producer, channel) in (input.take)(end, &setup.metrics)? {
+            receivers.push((input.index, channel));
+            producers.push((input.from.0, producer));
+        }
     }
     let side_outputs = SideOutputs::default();
     let kept = kept.map(|kept| kept.downcast::<Operators<I, O>>()).transpose();
@@ -47,7 +54,15 @@ pub(crate) fn operator_body<I: Rows, O: Batch>(
     let open = |setup: &TaskSetup, kept| setup.begin(head, kept, &side_outputs);
     let shared = Shared::open(&mut setup, &side_outputs, kept.map(|kept| *kept), open, rest)?;
     let gate = Gate::new(receivers, setup.reads_in_order);
-    Ok(Box::new(OperatorTask { shared, gate, began: false, draining: false, last: None, standing: false }))
+    Ok(Box::new(OperatorTask {
+        shared,
+        gate,
+        producers,
+        began: false,
+        draining: false,
+        last: None,
+        standing: false,
+    }))
 }
 
 impl<I: Rows, O: Batch> OperatorTask<I, O> {
@@ -119,8 +134,14 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
                     fault::point("aligning");
                 }
             }
-            GateEvent::Empty => return self.shared.wait(WaitFor::Input, None),
+            GateEvent::Empty => {
+                return self.shared.wait_for_tasks(WaitFor::Input, None, |_| {
+                    let (reason, channels) = self.gate.awaited();
+                    Wait::new(reason, channels.map(|channel| self.producers[channel]))
+                });
+            }
         }
+        self.shared.waits.on_progress();
         Ok(Step::Continue)
     }
 }

@@ -17,7 +17,9 @@ use crate::monotonic;
 use crate::operator::Output as _;
 use crate::output::TaskOutput;
 use crate::side_output::SideOutputs;
+use crate::stall::{Wait, WaitReason};
 use crate::state::{SnapshotFn, of_last_checkpoint};
+use crate::task::wait_tracker::WaitTracker;
 use crate::task::{Passage, Step, TaskEvent, TaskEvents, TaskId, TaskSetup};
 use crate::time::{Clock, Timestamp};
 
@@ -28,6 +30,8 @@ const MAX_WAIT_MS: i64 = 3_600_000;
 pub(super) enum WaitFor {
     Input,
     Room,
+    /// The slowest source of its watermark alignment group.
+    Alignment,
     /// An answer from outside, or a client: the first operator takes no more before.
     Answer,
     /// Nothing else: the task stands still.
@@ -63,6 +67,7 @@ pub(super) struct Shared<I, O> {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) metrics: Arc<TaskMetrics>,
     pub(super) finished: bool,
+    pub(super) waits: WaitTracker,
     /// The status that the consumers last received.
     is_idle: bool,
     is_waiting: bool,
@@ -105,6 +110,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
             clock: setup.clock.clone(),
             metrics: setup.metrics.clone(),
             finished: false,
+            waits: WaitTracker::default(),
             is_idle: false,
             is_waiting: false,
             events: setup.events.clone(),
@@ -153,6 +159,37 @@ impl<I: Rows, O: Batch> Shared<I, O> {
 
     /// Ends a step with a wait: until the task is notified, `until` by its clock, or the buffer timeout.
     pub(super) fn wait(&mut self, reason: WaitFor, until: Option<Timestamp>) -> OperatorResult<Step> {
+        match reason {
+            WaitFor::Room => {
+                self.wait_for_tasks(reason, until, |out| Wait::new(WaitReason::Capacity, out.full_channels()))
+            }
+            WaitFor::Alignment => {
+                self.wait_for_tasks(reason, until, |_| Wait::new(WaitReason::Alignment, []))
+            }
+            WaitFor::Input | WaitFor::Answer | WaitFor::Mail => {
+                self.waits.on_progress();
+                self.sleep(reason, until)
+            }
+        }
+    }
+
+    /// As [`Self::wait`], for what other tasks must provide. `describe` is called only if that takes long.
+    pub(super) fn wait_for_tasks(
+        &mut self,
+        reason: WaitFor,
+        until: Option<Timestamp>,
+        describe: impl FnOnce(&TaskOutput<O>) -> Wait,
+    ) -> OperatorResult<Step> {
+        let Step::Wait(deadline) = self.sleep(reason, until)? else { return Ok(Step::Continue) };
+        let describe_at = self.waits.on_sleep(&self.mailbox, monotonic::now(), || describe(&self.out));
+        Ok(Step::Wait(deadline.into_iter().chain(describe_at).min()))
+    }
+
+    fn sleep(&mut self, reason: WaitFor, until: Option<Timestamp>) -> OperatorResult<Step> {
+        if self.finished {
+            // No later send would notice, and a consumer that was deployed after the loss waits on a new connection.
+            self.out.check_connections()?;
+        }
         let now = monotonic::now();
         // Partial batches are flushed under backpressure too, since other channels may have capacity.
         let flush_at = self.out.flush_deadline().filter(|_| reason != WaitFor::Mail);
@@ -164,7 +201,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         let until = until.map(|due| due.saturating_sub(self.clock.now_ms()));
         // Timers emit rows, so they fire only where the task could take input.
         let timers = match reason {
-            WaitFor::Input | WaitFor::Answer if !self.finished => {
+            WaitFor::Input | WaitFor::Alignment | WaitFor::Answer if !self.finished => {
                 [self.head.left_ms(&*self.clock), self.chain.left_ms(&*self.clock)]
             }
             _ => [None, None],
@@ -172,7 +209,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
         let left_ms = timers.into_iter().flatten().chain(until).min();
         let timer = left_ms.map(|left_ms| now + Duration::from_millis(left_ms.clamp(0, MAX_WAIT_MS) as u64));
         self.metrics.turn_to(Some(match reason {
-            WaitFor::Input | WaitFor::Mail => Doing::Idle,
+            WaitFor::Input | WaitFor::Alignment | WaitFor::Mail => Doing::Idle,
             WaitFor::Room => Doing::BackPressured,
             WaitFor::Answer => {
                 self.metrics.calls.stay(self.head.task.1, Purpose::Answer);
@@ -187,6 +224,7 @@ impl<I: Rows, O: Batch> Shared<I, O> {
     pub(super) fn resume(&mut self) {
         if std::mem::take(&mut self.is_waiting) {
             self.metrics.turn_to(Some(Doing::Busy));
+            self.waits.on_wake(&self.mailbox);
         }
     }
 

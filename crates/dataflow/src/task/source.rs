@@ -349,6 +349,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
 
     /// Polls the reader once.
     fn read(&mut self) -> OperatorResult<Step> {
+        self.shared.waits.on_progress();
         self.shared.metrics.calls.enter(0, Purpose::Read);
         match self.reader.poll(self.shared.clock.now_ms())? {
             Poll::Batch { split, batch } => {
@@ -415,8 +416,11 @@ impl<S: Batch, B: Batch> TaskBody for SourceTask<S, B> {
             return self.pause(WaitFor::Room);
         }
         self.shared.before_input()?;
-        if ahead || self.paused || self.last.is_some() {
+        if self.paused || self.last.is_some() {
             return self.pause(WaitFor::Input);
+        }
+        if ahead {
+            return self.pause(WaitFor::Alignment);
         }
         if !self.shared.wants_input() {
             return self.pause(WaitFor::Answer);

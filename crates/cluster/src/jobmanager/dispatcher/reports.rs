@@ -35,6 +35,12 @@ impl Dispatcher {
                 self.on_inventory(worker, id, request, inventory);
             }
             FromTaskManager::Report(id, report) => self.on_report(worker, id, report),
+            FromTaskManager::Blocked(id, blocked) => {
+                // It is repeated, so a job without a master does not store it.
+                if self.jobs.get(&id).is_some_and(|job| matches!(job.phase, Phase::Running(_))) {
+                    self.effects.push(Effect::Tell(id, MasterCommand::Blocked(worker.clone(), blocked)));
+                }
+            }
             FromTaskManager::Tasks(progress) => {
                 for (id, tasks) in progress {
                     if let Some(job) = self.jobs.get_mut(&id) {

@@ -7,6 +7,7 @@ use streamkeeper_dataflow::executor::order::{Report, WorkerId};
 use streamkeeper_dataflow::graph::VertexId;
 use streamkeeper_dataflow::job::trigger::Trigger;
 use streamkeeper_dataflow::notice::Notice;
+use streamkeeper_dataflow::stall::BlockedTasks;
 use streamkeeper_dataflow::task::TaskId;
 
 use crate::job_id::JobId;
@@ -24,6 +25,8 @@ pub(crate) enum MasterCommand {
     Trigger(Trigger, Purpose),
     /// A TaskManager tells something.
     Report(WorkerId, Report),
+    /// A TaskManager's blocked tasks, for stall detection.
+    Blocked(WorkerId, BlockedTasks),
     /// A TaskManager is lost, with all tasks that it had.
     WorkerLost(WorkerId),
     /// There may be enough slots now.
@@ -34,7 +37,7 @@ impl MasterCommand {
     /// The TaskManager that it is about.
     pub(crate) fn worker(&self) -> Option<&WorkerId> {
         match self {
-            Self::Report(worker, _) | Self::WorkerLost(worker) => Some(worker),
+            Self::Report(worker, _) | Self::Blocked(worker, _) | Self::WorkerLost(worker) => Some(worker),
             Self::Cancel | Self::Trigger(..) | Self::ResourcesChanged => None,
         }
     }

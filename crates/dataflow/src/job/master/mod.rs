@@ -14,6 +14,7 @@ mod end;
 mod lost;
 mod outside;
 mod requests;
+mod stalls;
 pub mod stepped;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -41,6 +42,7 @@ use crate::metrics::JobMetrics;
 use crate::notice::{self, Notices};
 use crate::restart::Restarts;
 use crate::source::SplitEnumerator;
+use crate::stall::{BlockedTasks, StallDetector};
 use crate::state::SnapshotFn;
 use crate::task::TaskId;
 use crate::time::{Clock, Timestamp};
@@ -53,6 +55,7 @@ const ENUMERATOR: (&str, &str) = ("$enumerator", "enumerator v1");
 /// What a master is told.
 pub(super) enum MasterEvent {
     Report(WorkerId, Report),
+    Blocked(WorkerId, BlockedTasks),
     /// A worker and all its tasks are gone.
     WorkerLost(WorkerId),
     /// There may be slots now.
@@ -118,6 +121,7 @@ pub(super) struct Master {
     begun: BTreeSet<VertexId>,
     enumerators: BTreeMap<VertexId, Box<dyn SplitEnumerator>>,
     alignment: AlignmentGroups,
+    stalls: StallDetector,
     /// Readers to which nothing comes, and when they said so last.
     quiet: BTreeMap<Subtask, Timestamp>,
     restarting: BTreeMap<VertexId, Restarting>,
@@ -235,6 +239,7 @@ impl Master {
             begun: BTreeSet::new(),
             enumerators: BTreeMap::new(),
             alignment: AlignmentGroups::default(),
+            stalls: StallDetector::default(),
             quiet: BTreeMap::new(),
             flight: None,
             asked: Asked::default(),
@@ -311,6 +316,7 @@ impl Master {
     fn on_event(&mut self, event: MasterEvent) -> Option<Stop> {
         match event {
             MasterEvent::Report(worker, report) => self.on_report(&worker, report),
+            MasterEvent::Blocked(worker, blocked) => self.on_blocked_tasks(worker, blocked),
             MasterEvent::WorkerLost(worker) => self.on_worker_lost(&worker),
             MasterEvent::ResourcesChanged => {
                 self.restarting.values_mut().for_each(|r| r.starved = false);

@@ -1,0 +1,52 @@
+//! A task's part in [stall detection](crate::stall): it publishes what it waits for once it has stopped making progress.
+//!
+//! Invariant: a wait is published only while the task sleeps in it, with the time since which it is unchanged. A task
+//! that makes progress pays nothing but a deadline on its waits.
+
+use std::time::{Duration, Instant};
+
+use crate::mailbox::Mailbox;
+use crate::stall::Wait;
+
+/// How long a task must be without progress before it describes its wait.
+const DESCRIBE_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct WaitTracker {
+    /// The first wait after the last progress.
+    blocked_since: Option<Instant>,
+    /// The latest description, and since when it has applied.
+    described: Option<(Wait, Instant)>,
+}
+
+impl WaitTracker {
+    /// The task has consumed input.
+    pub(super) fn on_progress(&mut self) {
+        *self = Self::default();
+    }
+
+    /// The task is about to sleep. Returns when it must wake to describe its wait.
+    pub(super) fn on_sleep(
+        &mut self,
+        mailbox: &Mailbox,
+        now: Instant,
+        describe: impl FnOnce() -> Wait,
+    ) -> Option<Instant> {
+        let describe_at = *self.blocked_since.get_or_insert(now) + DESCRIBE_DELAY;
+        if now < describe_at {
+            return Some(describe_at);
+        }
+        let wait = describe();
+        let unchanged = self.described.take().filter(|(earlier, _)| *earlier == wait);
+        self.described = Some(unchanged.unwrap_or((wait, now)));
+        mailbox.publish_wait(self.described.clone());
+        None
+    }
+
+    /// The task has woken, and may now be busy for long.
+    pub(super) fn on_wake(&self, mailbox: &Mailbox) {
+        if self.described.is_some() {
+            mailbox.publish_wait(None);
+        }
+    }
+}
