@@ -17,6 +17,8 @@
 //! Ordered reads form no wait cycle. The awaited channel is empty, so its producer has sent nothing after the watermark
 //! known here. If that producer is backpressured, some other gate blocks it and waits for a still smaller watermark.
 //! This requires that tasks forward watermarks without delay (see [`Vertex::reads_in_order`](crate::graph::Vertex)).
+//! Alignment upstream is such a delay, and can depend on a producer that this gate blocks. So from the announcement of a
+//! checkpoint until its barrier, an ordered gate reads ahead rather than wait.
 
 use std::time::{Duration, Instant};
 
@@ -89,6 +91,8 @@ pub(crate) struct Gate<B> {
     aligns_since: Instant,
     /// Barriers of this checkpoint and earlier ones that still come are of checkpoints that were given up.
     closed: CheckpointId,
+    /// The latest checkpoint that is known to have been triggered.
+    announced: CheckpointId,
     /// All channels have.
     begun: bool,
 }
@@ -123,6 +127,7 @@ impl<B> Gate<B> {
             barrier: None,
             aligns_since: Instant::now(),
             closed: 0,
+            announced: 0,
             begun: false,
         }
     }
@@ -152,6 +157,15 @@ impl<B> Gate<B> {
         self.barrier.is_some()
     }
 
+    /// The barriers of this checkpoint are on their way.
+    pub(crate) fn announce(&mut self, checkpoint: CheckpointId) {
+        self.announced = self.announced.max(checkpoint);
+    }
+
+    fn expects_barrier(&self) -> bool {
+        self.is_aligning() || self.announced > self.closed
+    }
+
     /// Waits no more for the barriers of this checkpoint and of earlier ones.
     pub(crate) fn abort(&mut self, checkpoint: CheckpointId) {
         if self.barrier.as_ref().is_some_and(|barrier| barrier.checkpoint <= checkpoint) {
@@ -176,7 +190,7 @@ impl<B> Gate<B> {
 
     /// Why the gate is empty, and the positions of the channels that could change that.
     pub(crate) fn awaited(&self) -> (WaitReason, impl Iterator<Item = usize>) {
-        let reason = match (self.begun, self.is_aligning(), self.in_order) {
+        let reason = match (self.begun, self.expects_barrier(), self.in_order) {
             (false, ..) => WaitReason::FirstElement,
             (_, true, _) => WaitReason::Barrier,
             (.., true) => WaitReason::Watermark,
@@ -201,6 +215,16 @@ impl<B> Gate<B> {
             return Ok(self.advance());
         }
         let limit = self.limit();
+        match self.read_up_to(limit)? {
+            GateEvent::Empty if limit < MAX_WATERMARK && self.expects_barrier() => {
+                self.read_up_to(MAX_WATERMARK)
+            }
+            event => Ok(event),
+        }
+    }
+
+    /// Takes one element from the channels whose watermark is at most `limit`.
+    fn read_up_to(&mut self, limit: Timestamp) -> OperatorResult<GateEvent<B>> {
         for _ in 0..self.channels.len() {
             let current = self.next;
             self.next = (self.next + 1) % self.channels.len();

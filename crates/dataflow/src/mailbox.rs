@@ -20,6 +20,8 @@ use crate::time::Timestamp;
 pub(crate) enum Mail {
     /// To a source: snapshot and send this barrier.
     Trigger(Barrier),
+    /// To a task that reads in order: the barriers of this checkpoint are on their way.
+    Announce(CheckpointId),
     /// To a source: its answer.
     Assign(Assignment),
     /// To a source that keeps pace with others: its watermark may go so far.

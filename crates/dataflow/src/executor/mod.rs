@@ -303,8 +303,11 @@ impl Runner {
             Order::Trigger(barrier) => {
                 self.highest_checkpoint = self.highest_checkpoint.max(barrier.checkpoint);
                 for ((v, _), task) in &mut self.tasks {
-                    if self.setup.graph.vertices[*v].is_source() {
+                    let vertex = &self.setup.graph.vertices[*v];
+                    if vertex.is_source() {
                         task.trigger(&barrier);
+                    } else if vertex.reads_in_order {
+                        task.send(Mail::Announce(barrier.checkpoint));
                     }
                 }
             }

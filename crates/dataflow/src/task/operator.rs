@@ -86,6 +86,7 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
                     self.gate.abort(checkpoint);
                     self.last.take_if(|barrier| barrier.checkpoint <= checkpoint);
                 }
+                Mail::Announce(checkpoint) => self.gate.announce(checkpoint),
                 Mail::Resume => self.standing = false,
                 Mail::Reassign(other) => return Ok(Some(Step::Become(other))),
                 Mail::Exit => return Ok(Some(Step::Exit)),

@@ -154,6 +154,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 }
                 Mail::Aborted(checkpoint) => self.on_aborted(checkpoint)?,
                 Mail::Pause(pause) => self.paused = pause,
+                // A source has no input to order.
+                Mail::Announce(_) => {}
                 Mail::Resume => self.standing = false,
                 Mail::Reassign(_) => {
                     return Err(OperatorError::fatal(
