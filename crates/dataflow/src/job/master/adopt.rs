@@ -176,7 +176,9 @@ impl Master {
                 self.limit(limits);
             }
             for (_, task) in &reported {
-                if let Some(progress) = task.progress {
+                // A finished source reports nothing more, and holds back no other.
+                let progress = if task.state == TaskState::Finished { Some(None) } else { task.progress };
+                if let Some(progress) = progress {
                     let limits = self.alignment.report((v, task.task.subtask), progress);
                     self.limit(limits);
                 }
