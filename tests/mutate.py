@@ -26,7 +26,7 @@ def caught(folder, environment, build, arguments, timeout_s):
     if code != 0:
         return None, out
     code, out = run(["timeout", str(timeout_s), "cargo", "test", "-q", *build, "--no-fail-fast", *arguments], folder, environment)
-    failed = sorted(set(re.findall(r"^    (\w+(?:::\w+)+)$", out, re.M)))
+    failed = sorted(set(re.findall(r"^    (\w+(?:::\w+)*)$", out, re.M)))
     return failed or (["it does not end"] if code == 124 else []), out
 
 

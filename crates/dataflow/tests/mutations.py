@@ -12,7 +12,7 @@ from mutate import main  # noqa: E402
 # name, file, text, text in its place
 MUTATIONS = [
     ("sources read on behind the barrier", "task/source.rs", "self.standing = barrier.kind == BarrierKind::Rescale;", ""),
-    ("tasks go on behind the barrier", "task/operator.rs", "            if self.standing {\n                self.shared.wait", "            if self.standing && self.draining {\n                self.shared.wait"),
+    ("tasks go on behind the barrier", "task/operator.rs", "        if self.standing {\n", "        if self.standing && self.draining {\n"),
     ("checkpoints are taken of tasks that stand still", "checkpoint/coordinator.rs", "self.suspended |= flight.barrier.kind == BarrierKind::Rescale;", ""),
     ("nobody goes on when the checkpoint is given up", "executor/mod.rs", ".is_some_and(|standing| standing.checkpoint > self.completed_checkpoint)", ".is_some_and(|_| false)"),
     ("a barrier that comes too late holds its task", "executor/mod.rs", "                    if checkpoint <= closed {", "                    if false {"),

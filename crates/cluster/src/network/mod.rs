@@ -17,6 +17,8 @@ mod credit;
 mod environment;
 mod frame;
 mod handshake;
+#[doc(hidden)]
+pub mod in_process;
 mod link;
 mod outbox;
 #[cfg(test)]

@@ -1,0 +1,105 @@
+//! A deterministic simulation of the data plane.
+//!
+//! The real master, executors, tasks, gates, channels and network credits run on one thread, under a seeded scheduler and
+//! a simulated clock. A seed draws a job and its faults (`scenario`), which the scheduler runs (`world`). Every run checks:
+//!
+//! - **termination**: the job finishes or is cancelled, every task exits, and the stall detector stays silent;
+//! - **consistent barriers**: in each completed checkpoint, every edge has delivered exactly what was emitted;
+//! - **exactly-once delivery**: in the last checkpoint, the sources have emitted each row once;
+//! - **watermarks**: they only grow, overtake no row, and reach the end of time only after the last row.
+//!
+//! `STREAMKEEPER_SEEDS=100000` or `=500..900` selects the seeds; `STREAMKEEPER_SEED=7` runs one and prints its scenario.
+
+mod cluster;
+mod probe;
+mod random;
+mod scenario;
+mod source;
+mod world;
+
+use std::ops::Range;
+
+use self::scenario::{Distribution, OperatorSpec, Scenario, SourceSpec};
+use self::world::{Summary, World};
+
+/// A run of many seeds stops after so many have failed.
+const MAX_VIOLATIONS: usize = 10;
+
+fn seeds() -> Range<u64> {
+    let number = |text: &str| text.parse::<u64>().expect("a seed is a number");
+    if let Ok(seed) = std::env::var("STREAMKEEPER_SEED") {
+        println!("{:?}", Scenario::draw(number(&seed)));
+        return number(&seed)..number(&seed) + 1;
+    }
+    let seeds = std::env::var("STREAMKEEPER_SEEDS").unwrap_or_else(|_| "300".into());
+    let (first, end) = seeds.split_once("..").unwrap_or(("0", &seeds));
+    number(first)..number(end)
+}
+
+fn run(seed: u64) -> Result<Summary, String> {
+    World::new(Scenario::draw(seed), seed).run().map_err(|violation| format!("seed {seed}: {violation}"))
+}
+
+#[test]
+fn jobs_terminate_with_each_row_delivered_once() {
+    let seeds = seeds();
+    let (mut runs, mut violations) = (Vec::new(), Vec::new());
+    for seed in seeds.clone() {
+        match run(seed) {
+            Ok(summary) => runs.push(summary),
+            Err(violation) => violations.push(violation),
+        }
+        if violations.len() == MAX_VIOLATIONS {
+            break;
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+    let total = |count: fn(&Summary) -> u64| runs.iter().map(count).sum::<u64>();
+    let totals = [
+        ("steps", total(|run| run.steps)),
+        ("checkpoints", total(|run| run.checkpoints)),
+        ("aborts", total(|run| run.aborts)),
+        ("task failures", total(|run| run.failures)),
+        ("rescales", total(|run| run.rescales)),
+        ("leader changes", total(|run| run.leader_changes)),
+        ("cancellations", total(|run| run.cancellations)),
+    ];
+    println!("seeds {seeds:?}: {totals:?}");
+    assert!(
+        runs.len() < 200 || totals.iter().all(|(_, total)| *total > 0),
+        "some kind of event never occurs"
+    );
+}
+
+#[test]
+fn a_seed_determines_its_run() {
+    for seed in 0..30 {
+        assert_eq!(run(seed), run(seed), "seed {seed}");
+    }
+}
+
+/// An ordered reader of a diamond, one side of which withholds its watermarks: a graph that the planner must not make.
+#[test]
+fn the_stall_detector_names_a_deadlock_across_processes() {
+    let source = SourceSpec { parallelism: 2, splits: 2, batches: 200, ..SourceSpec::default() };
+    let operator = |inputs: &[usize]| OperatorSpec {
+        parallelism: 2,
+        inputs: inputs.iter().map(|from| (*from, Distribution::Hash)).collect(),
+        ..OperatorSpec::default()
+    };
+    let scenario = Scenario {
+        sources: vec![source],
+        operators: vec![
+            OperatorSpec { withholds_watermarks: true, ..operator(&[0]) },
+            OperatorSpec { is_ordered: true, ..operator(&[0, 1]) },
+        ],
+        workers: 2,
+        time_unit_ms: 1_000,
+        ..Scenario::default()
+    };
+    assert_eq!(
+        World::new(scenario, 1).run().expect_err("it deadlocks"),
+        "the master restarts the job: deadlock detected: for 30 s, vertex 0 (1/2) is backpressured by vertex 2 (1/2), \
+         which waits for the watermark of vertex 1 (1/2), which waits for input from vertex 0 (1/2)"
+    );
+}
