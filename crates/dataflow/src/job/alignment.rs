@@ -50,12 +50,16 @@ impl AlignmentGroups {
         if self.slowest(&group) == before { Vec::new() } else { self.limits(&group) }
     }
 
-    /// The members that hold back the group of `subtask`.
-    pub(super) fn slowest_members(&self, subtask: Subtask) -> Vec<Subtask> {
-        let Some(Member { group, .. }) = self.members.get(&subtask) else { return Vec::new() };
-        let slowest = self.slowest(group);
-        let members = self.members.iter().filter(|(_, m)| m.group == *group && m.watermark == slowest);
-        members.map(|(subtask, _)| *subtask).collect()
+    /// The members that `subtask` has to wait for. None if it is idle, since its watermark is then unknown.
+    pub(super) fn blockers(&self, subtask: Subtask) -> impl Iterator<Item = Subtask> {
+        let waiting = self.members.get(&subtask).filter(|member| member.watermark < MAX_WATERMARK);
+        let blocks = move |other: &Member| {
+            waiting.is_some_and(|member| {
+                other.group == member.group
+                    && other.watermark.saturating_add(member.max_drift_ms) < member.watermark
+            })
+        };
+        self.members.iter().filter(move |(_, other)| blocks(other)).map(|(subtask, _)| *subtask)
     }
 
     fn slowest(&self, group: &str) -> Timestamp {

@@ -12,7 +12,7 @@ impl Master {
         let cycle = stalls.on_report(worker, blocked, self.clock.steady_ms(), |task, wait| {
             self.is_current(task).then(|| match wait.reason {
                 WaitReason::Alignment => {
-                    Wait::new(wait.reason, self.alignment.slowest_members((task.vertex, task.subtask)))
+                    Wait::new(wait.reason, self.alignment.blockers((task.vertex, task.subtask)))
                 }
                 _ => wait.clone(),
             })
