@@ -4,6 +4,7 @@
     compare.py BINARY --seeds 0..200                     in one task, in three, and in batch mode
     compare.py BINARY --seeds 0..200 --flink LIB         and by Flink, of which LIB has the jars; this needs Java 17
     compare.py BINARY --seeds 0..200 --kills             without a kill, and killed and restored while it runs
+    compare.py BINARY --seeds 0..200 --wide              over many batches, at parallelism 1, 8 and 32
 
 A query that differs is printed with its seed, which makes the same query over the same rows again.
 """
@@ -13,6 +14,7 @@ import concurrent.futures
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 import tempfile
@@ -25,6 +27,13 @@ MODES = {
     "three tasks": ["-p", "3"],
     "batch mode": ["--set", "execution.runtime-mode=batch"],
 }
+WIDE_MODES = {"one task": [], "8 tasks": ["-p", "8"], "32 tasks": ["-p", "32"]}
+# Rows per table with --wide: several full batches from the source, and hundreds of pieces after a shuffle.
+WIDE_ROWS = 25_000
+# Some queries are quadratic, such as a join on a remainder. One that needs more than this in one task is skipped.
+MAX_CPU_SECONDS = 10
+MAX_OUTPUT_BYTES = 32 << 20
+MAX_MEMORY_BYTES = 4 << 30
 # Seeds of queries that a batch answers otherwise.
 STREAMING_ONLY = set()
 OPENS = ["java.util", "java.lang", "java.nio", "java.time"]
@@ -48,12 +57,21 @@ def ours(binary, script, options):
     return in_the_end([line for line in done.stdout.splitlines() if line])
 
 
-def prepare(directory, seed, flink):
+def is_affordable(binary, script):
+    """Whether one task ends the query within the limits."""
+    limits = f"ulimit -t {MAX_CPU_SECONDS} -c 0 -f {MAX_OUTPUT_BYTES >> 10} -v {MAX_MEMORY_BYTES >> 10}"
+    command = ["bash", "-c", f'{limits}; exec "$0" sql --quiet -f -', binary]
+    with tempfile.TemporaryFile() as output:
+        done = subprocess.run(command, check=False, input=script, stdout=output, stderr=subprocess.DEVNULL, text=True)
+        return done.returncode not in (-signal.SIGKILL, -signal.SIGXCPU) and output.tell() < MAX_OUTPUT_BYTES
+
+
+def prepare(directory, seed, flink, wide):
     """Writes the tables of a seed, and gives the statements of its query."""
     place = f"{directory}/{seed}"
     for table in "ab":
         os.makedirs(f"{place}/{table}")
-        lines = generate.rows(seed, table)
+        lines = generate.many_rows(seed, table, WIDE_ROWS) if wide else generate.rows(seed, table)
         with open(f"{place}/{table}/1.csv", "w") as file:
             file.writelines(line + "\n" for line in lines)
     generator = generate.Generator(seed, flink)
@@ -137,11 +155,12 @@ def main():
     parser.add_argument("--seeds", default="0..200")
     parser.add_argument("--flink", metavar="LIB")
     parser.add_argument("--kills", action="store_true")
+    parser.add_argument("--wide", action="store_true")
     args = parser.parse_args()
     first, last = map(int, args.seeds.split(".."))
     counts = collections.Counter()
     with tempfile.TemporaryDirectory() as directory, concurrent.futures.ThreadPoolExecutor(2) as pool:
-        scripts = {seed: prepare(directory, seed, bool(args.flink)) for seed in range(first, last)}
+        scripts = {seed: prepare(directory, seed, bool(args.flink), args.wide) for seed in range(first, last)}
         flink = of_flink(args.flink, scripts, directory) if args.flink else {}
 
         def run(seed):
@@ -149,10 +168,15 @@ def main():
                 ways = {"one task": 0, "killed and restored": 2}
                 return {way: killed(args.binary, seed, scripts[seed], f"{directory}/{seed}", kills) for way, kills in ways.items()}
             script = ";\n".join(scripts[seed])
-            modes = {mode: options for mode, options in MODES.items() if mode != "batch mode" or seed not in STREAMING_ONLY}
+            if args.wide and not is_affordable(args.binary, script):
+                return None
+            modes = WIDE_MODES if args.wide else {mode: options for mode, options in MODES.items() if mode != "batch mode" or seed not in STREAMING_ONLY}
             return {mode: ours(args.binary, script, options) for mode, options in modes.items()}
 
         for seed, answers in zip(scripts, pool.map(run, scripts)):
+            if answers is None:
+                counts["skipped as too expensive"] += 1
+                continue
             answers = {"Flink": flink[seed], **answers} if flink else answers
             base, reference = next(iter(answers.items()))
             if isinstance(reference, str) and isinstance(answers["one task"], str):
@@ -169,7 +193,7 @@ def main():
             if wrong:
                 print(f"{scripts[seed][-1]}\n")
     print(f"{last - first} queries: " + ", ".join(f"{count} {what}" for what, count in counts.items()))
-    sys.exit(1 if counts["different"] or counts["equal"] < (last - first) / 2 else 0)
+    sys.exit(1 if counts["different"] or counts["equal"] < (last - first) / (4 if args.wide else 2) else 0)
 
 
 if __name__ == "__main__":

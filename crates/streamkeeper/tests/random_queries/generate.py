@@ -3,6 +3,7 @@
 A query is built from relations, each of which is a SELECT over others: what a relation has is known by names and types of its columns.
 All results are determined by the rows alone: what is ordered is ordered by all columns, no row is late, and numbers are exact.
 """
+import datetime
 import random
 from dataclasses import dataclass
 
@@ -35,6 +36,17 @@ def rows(seed, table):
         lines.append(f"{some(choose.randint(1, 12))},{some(choose.choice(KEYS[:4]))},{some(choose.randint(-5, 20))},{some(price)},{at}")
     # Out of order, within what the watermark allows.
     return sorted(lines, key=lambda line: (line[-12:-7], choose.random()))
+
+
+def many_rows(seed, table, count):
+    """`count` rows of a table, in the order of their times. Keys grow with the count, so that joins grow no faster."""
+    choose = random.Random(f"{seed} {table}")
+    for number in range(count):
+        at = datetime.datetime(2024, 3, 1, 10) + datetime.timedelta(milliseconds=number * (180 * MINUTE * 1000 // count))
+        key, price = f"{choose.choice(KEYS[:4])}{choose.randrange(count // 8)}", f"{choose.randint(-300, 900) / 100:.2f}"
+        values = [choose.randint(1, count // 2), key, choose.randint(-5, count // 2), price]
+        fields = ["" if choose.random() < 0.002 else str(value) for value in values]
+        yield ",".join([*fields, at.isoformat(" ", "milliseconds")])
 
 
 def tables(directory):
