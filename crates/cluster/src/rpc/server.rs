@@ -262,6 +262,19 @@ mod tests {
     }
 
     #[test]
+    fn a_newer_peer_falls_back_to_the_version_of_the_previous_release() {
+        let welcome =
+            |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
+        let server =
+            Server::start("127.0.0.1:0", "/c", RpcTls::default(), Arc::new(welcome)).expect("a port");
+        for (offered, agreed) in [(PROTOCOL, PROTOCOL), (PROTOCOL + 1, MIN_PROTOCOL)] {
+            let mut hello = hello(offered, "/c");
+            negotiate(&server.address().to_string(), &RpcTls::default(), &mut hello).expect("welcome");
+            assert_eq!(hello.protocol, agreed);
+        }
+    }
+
+    #[test]
     fn silent_strangers_keep_nobody_out() {
         let welcome =
             |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
