@@ -34,6 +34,11 @@ MUTATIONS = [
     ("a slow task has as much before it as a fast one", "in_flight.rs", "            self.limit = self.limit_by(with, time);\n", "            let _ = (with, time);\n            self.limit = self.capacity;\n"),
     ("a restore counts as the time of a checkpoint", "executor/mod.rs", "                    self.report(Report::Restoring);\n", ""),
     ("a job needs the checkpoint that it began with", "checkpoint/import.rs", "        state.object = name;\n", "        let _ = name;\n"),
+    ("a live run is taken over", "checkpoint/lease.rs", "Err(TryLockError::WouldBlock) => return Ok(None),", "Err(TryLockError::WouldBlock) => {}"),
+    ("checkpoint numbers are reused", "job/master/mod.rs", "begin.highest_checkpoint().max(stored) + 1", "begin.highest_checkpoint().max(stored.min(0)) + 1"),
+    ("a checkpoint builds on lost files again", "job/master/checkpoints.rs", "        self.needs_full = true;\n", ""),
+    ("superseded state stays", "checkpoint/increment.rs", "> 2 * live_bytes(", "> 200 * live_bytes("),
+    ("a job runs before it has restored", "job/master/deploy.rs", "self.restoring.insert((v, s));", ""),
 ]
 
 main("crates/dataflow/src", MUTATIONS, ["-p", "streamkeeper-dataflow", "--lib", "--test", "it"], timeout_s=150)

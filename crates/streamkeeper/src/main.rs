@@ -148,6 +148,7 @@ pub struct SqlArgs {
     #[arg(short, long, value_name = "N")]
     parallelism: Option<u16>,
     /// Resume from a checkpoint: its `chk-N` directory, or the checkpoint directory of the run (its latest); or from a savepoint.
+    /// Forks the run if it is still alive, or has a newer checkpoint.
     #[arg(long, value_name = "PATH", visible_alias = "from-savepoint")]
     from_checkpoint: Option<PathBuf>,
     #[command(flatten)]

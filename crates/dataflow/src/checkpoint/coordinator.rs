@@ -283,6 +283,27 @@ impl CheckpointCoordinator {
         effects
     }
 
+    /// Aborts a checkpoint that could not be written, and takes another one at once, for the same request if there was one.
+    /// It does not count as a failure, since too many failures restart the job from an earlier checkpoint.
+    pub(crate) fn retry(
+        &mut self,
+        checkpoint: CheckpointId,
+        reason: String,
+        now_ms: Timestamp,
+    ) -> Vec<Effect> {
+        let Some(flight) = self.in_flight.take_if(|f| f.barrier.checkpoint == checkpoint) else {
+            return Vec::new();
+        };
+        let mut effects = vec![Effect::Aborted(checkpoint, reason)];
+        let Barrier { kind, savepoint, .. } = flight.barrier;
+        match flight.request {
+            Some(id) => effects.extend(self.requests.add(Request { id, kind, savepoint })),
+            None => self.next_trigger = Some(now_ms),
+        }
+        effects.extend(self.step(Event::Tick, now_ms));
+        effects
+    }
+
     fn trigger(&mut self, kind: BarrierKind, request: Option<Request>, now_ms: Timestamp) -> Effect {
         debug_assert!(self.in_flight.is_none() && !self.suspended && !self.done);
         let (request, savepoint) = request.map(|request| (request.id, request.savepoint)).unzip();

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use super::manifest::StateEntry;
+use super::manifest::{Manifest, StateEntry};
 use crate::channel::lock;
 use crate::element::CheckpointId;
 
@@ -19,6 +19,54 @@ const MOST_LAYERS: usize = 64;
 
 /// Less than this is written at once, whatever has changed: a file more costs as much.
 const LEAST_BYTES: u64 = 1 << 20;
+
+/// The state in which a delta lists the keys that were deleted.
+const TOMBSTONES: &str = "gone-keys";
+
+/// The text with which a job's notice begins when files of its checkpoints are missing.
+#[doc(hidden)]
+pub const FILES_LOST: &str = "checkpoint files are missing or truncated";
+
+/// Whether the checkpoint after `manifest` must be a full one, to bound the retained bytes. `stored_bytes` is the size of the
+/// files that `manifest` refers to. They hold superseded state too, because all operators of a process share one file.
+///
+/// The next checkpoint is expected to write as much as this one, and writes at most the live state. So the files stay within
+/// twice the live state as a rule, and three times at most. A full checkpoint follows writes or deletions of about half its size,
+/// which amortizes its cost.
+pub(crate) fn needs_full_checkpoint(manifest: &Manifest, stored_bytes: u64) -> bool {
+    let is_own = |entry: &&StateEntry| entry.is_written_for(manifest.checkpoint);
+    let written: u64 = manifest.states.iter().filter(is_own).map(|entry| entry.length).sum();
+    let is_incremental = !manifest.states.iter().all(|entry| is_own(&entry));
+    is_incremental && stored_bytes + written > 2 * live_bytes(&manifest.states)
+}
+
+/// Estimates the size of a full checkpoint: each operator's base, less the share of its rows that was deleted and not replaced.
+fn live_bytes(entries: &[StateEntry]) -> u64 {
+    #[derive(Default)]
+    struct Totals {
+        base_bytes: u64,
+        base_rows: u64,
+        delta_rows: u64,
+        tombstones: u64,
+    }
+    let mut operators: BTreeMap<&str, Totals> = BTreeMap::new();
+    for entry in entries {
+        let (totals, rows) = (operators.entry(&entry.uid).or_default(), entry.rows.unwrap_or(0));
+        if entry.layer == 0 {
+            totals.base_bytes += entry.length;
+            totals.base_rows += rows;
+        } else if entry.name == TOMBSTONES {
+            totals.tombstones += rows;
+        } else {
+            totals.delta_rows += rows;
+        }
+    }
+    let live = |totals: &Totals| {
+        let deleted = totals.tombstones.saturating_sub(totals.delta_rows).min(totals.base_rows);
+        totals.base_bytes - totals.base_bytes / totals.base_rows.max(1) * deleted
+    };
+    operators.values().map(live).sum()
+}
 
 /// Parts of a checkpoint.
 #[derive(Debug, Clone)]
@@ -61,8 +109,10 @@ impl Increments {
     pub fn begin(&mut self, checkpoint: CheckpointId, builds_on: CheckpointId) -> Begun {
         let end = self.ends.get(&builds_on).copied();
         let since = end.filter(|_| self.written.bears_more(builds_on));
-        self.ends.retain(|earlier, _| *earlier >= builds_on);
-        lock(&self.written.0).retain(|earlier, _| *earlier >= builds_on);
+        // Without a base all changes so far are `done`, so no later checkpoint can build on an earlier one.
+        let oldest = if end.is_some() { builds_on } else { checkpoint };
+        self.ends.retain(|earlier, _| *earlier >= oldest);
+        lock(&self.written.0).retain(|earlier, _| *earlier >= oldest);
         self.ends.insert(checkpoint, self.turn);
         self.turn += 1;
         Begun { since, done: end.unwrap_or(self.turn - 1) }
@@ -190,6 +240,66 @@ mod tests {
         assert_eq!(increments.turn(), 1, "what was restored has not changed since");
         assert_eq!(take(&mut increments, 8, 7, 1), (Some(0), 2));
         assert_eq!(take(&mut increments, 9, 8, 1), (Some(1), 3));
+    }
+
+    #[test]
+    fn nothing_builds_on_a_checkpoint_from_before_a_forced_full_one() {
+        let mut increments = Increments::default();
+        take(&mut increments, 1, 0, LEAST_BYTES);
+        assert_eq!(take(&mut increments, 2, 0, LEAST_BYTES), (None, 1));
+        // The second was aborted, and a new master does not know that a full one is due.
+        assert_eq!(take(&mut increments, 3, 1, LEAST_BYTES), (None, 1));
+    }
+
+    /// Runs an operator that writes deltas beside one that is always written in full, in the same files. Returns the highest
+    /// ratio of stored to live bytes, and the number of full checkpoints.
+    fn simulate(neighbour_rows: u64, updated_rows: u64, deleted_rows: u64) -> (f64, usize) {
+        const ROW_BYTES: u64 = 1 << 10;
+        let mut manifest = crate::checkpoint::manifest::tests::manifest();
+        let (mut rows, mut stored, mut is_full) = (100_000u64, 0, true);
+        let (mut worst, mut full_checkpoints) = (0.0f64, 0);
+        for checkpoint in 1..=60 {
+            let part = |uid: &str, name: &str, layer, rows: u64, row_bytes: u64| StateEntry {
+                uid: uid.into(),
+                name: name.into(),
+                object: format!("chk-{checkpoint}/state-w"),
+                rows: Some(rows),
+                layer,
+                ..entry(rows * row_bytes)
+            };
+            rows -= deleted_rows;
+            let mut own = vec![part("neighbour", "rows", 0, neighbour_rows, ROW_BYTES)];
+            manifest.states.retain(|entry| entry.uid == "op" && !is_full);
+            if is_full {
+                (stored, full_checkpoints) = (0, full_checkpoints + 1);
+                own.push(part("op", "rows", 0, rows, ROW_BYTES));
+            } else {
+                own.push(part("op", "rows", checkpoint, updated_rows, ROW_BYTES));
+                own.push(part("op", TOMBSTONES, checkpoint, deleted_rows, 8));
+            }
+            stored += own.iter().map(|entry| entry.length).sum::<u64>();
+            manifest.checkpoint = checkpoint;
+            manifest.states.extend(own);
+            worst = worst.max(stored as f64 / ((rows + neighbour_rows) * ROW_BYTES) as f64);
+            is_full = needs_full_checkpoint(&manifest, stored);
+        }
+        (worst, full_checkpoints)
+    }
+
+    #[test]
+    fn retained_bytes_stay_within_three_times_the_live_state() {
+        for neighbour in [0, 100, 10_000, 100_000, 1_000_000] {
+            for (updated, deleted) in
+                [(1, 0), (5_000, 0), (45_000, 0), (100_000, 0), (1, 1_600), (100, 1_000)]
+            {
+                let (ratio, _) = simulate(neighbour, updated, deleted);
+                assert!(
+                    ratio <= 3.0,
+                    "{ratio} with {neighbour} rows beside, {updated} updates, {deleted} deletions"
+                );
+            }
+        }
+        assert_eq!(simulate(100, 100, 0).1, 1, "small changes need no full checkpoint");
     }
 
     #[test]

@@ -10,6 +10,9 @@ use crate::config::without_scheme;
 use crate::element::CheckpointId;
 use crate::error::Error;
 
+/// An error message lists no more runs than this.
+const MAX_LISTED_RUNS: usize = 3;
+
 /// What the user named to restore from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
@@ -103,9 +106,11 @@ pub fn locate(path: &std::path::Path) -> Result<Location, Error> {
             [] => return Err(fail("no completed checkpoint is in it".into())),
             [only] => only.clone(),
             many => {
+                let names: Vec<String> = many.iter().take(MAX_LISTED_RUNS).map(|run| name(run)).collect();
                 return Err(fail(format!(
-                    "it holds checkpoints of {} runs; name one of its directories",
-                    many.len()
+                    "it holds checkpoints of {} runs; name one of its directories, such as {}",
+                    many.len(),
+                    names.join(" or ")
                 )));
             }
         }

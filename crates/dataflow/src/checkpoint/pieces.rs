@@ -23,7 +23,7 @@ pub(super) struct Pieces<'a> {
 
 impl<'a> Pieces<'a> {
     pub(super) fn new(storage: &'a CheckpointStorage, path: Path) -> Self {
-        let (store, is_remote) = (&*storage.store, storage.tenure.is_some());
+        let (store, is_remote) = (&*storage.store, storage.is_remote);
         Self { store, path, is_remote, held: Vec::new(), bytes: 0, upload: None }
     }
 

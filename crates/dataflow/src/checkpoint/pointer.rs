@@ -1,19 +1,23 @@
-//! Which checkpoints are complete: the pointer of a lineage, beside the checkpoints.
+//! The pointer of a lineage, which says which checkpoints are complete. A run without a cluster stores it beside the
+//! checkpoints, where it also fences former owners.
 //!
-//! Invariant: in S3, where several processes may go on from one checkpoint and none can stop another, only the one that has begun last
-//! completes checkpoints. The pointer says who it is of, and is replaced only as the version that was read or written last; state has its
-//! writer in its name.
+//! Invariant: the pointer file names the owner of the lineage, and only that owner writes or restores checkpoints. In S3 the
+//! file is replaced by compare-and-swap, and the names of state files contain their writer. In a directory the owner's
+//! [lock](super::lease) excludes other writers.
 
-use std::hash::{BuildHasher, Hasher, RandomState};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
 
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, UpdateVersion};
 use serde::{Deserialize, Serialize};
 use streamkeeper_files::explain;
 
+use super::lease::{self, Lease};
 use super::manifest::VERSION;
 use super::storage::CheckpointStorage;
+use crate::channel::lock;
 use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::fault;
@@ -47,41 +51,74 @@ pub trait CheckpointStore: Send + Sync {
     fn publish(&self, pointer: &Pointer) -> Result<(), String>;
 }
 
-/// How a process has a lineage in S3.
-pub(super) struct Tenure {
-    /// Tells what it has written from what others have.
-    pub(super) writer: String,
-    /// Of the pointer that it has read or written last; `None`: it keeps none here.
-    version: Mutex<Option<UpdateVersion>>,
-}
-
-impl Default for Tenure {
-    fn default() -> Self {
-        let writer = format!("{:016x}", RandomState::new().build_hasher().finish());
-        Self { writer, version: Mutex::default() }
-    }
-}
-
-impl Tenure {
-    fn version(&self) -> MutexGuard<'_, Option<UpdateVersion>> {
-        self.version.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The pointer as it is in S3.
-#[derive(Serialize)]
-struct Owned<'a> {
+/// The content of the pointer file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PointerFile {
     #[serde(flatten)]
-    pointer: &'a Pointer,
-    writer: &'a str,
+    pub(super) pointer: Pointer,
+    /// The owner's [`Ownership::writer`]. Earlier releases wrote it only in S3.
+    #[serde(default)]
+    pub(super) writer: String,
+    /// The owner's [process](lease::this_process).
+    #[serde(default)]
+    pub(super) process: String,
+    /// The highest number of an unfinished checkpoint that a takeover has deleted.
+    #[serde(default)]
+    pub(super) last_id: CheckpointId,
+    /// The version of the object that was read.
+    #[serde(skip)]
+    pub(super) version: Option<UpdateVersion>,
 }
 
-#[derive(Deserialize)]
-struct Owner {
-    writer: String,
+impl PointerFile {
+    pub(super) fn latest(&self) -> Option<CheckpointId> {
+        self.pointer.retained.last().copied()
+    }
 }
 
-const REPLACED: &str = "another process has gone on with this run, which is not this one's any more";
+/// Whether a storage owns its lineage. It does from its takeover, or from the first pointer that it writes.
+pub(super) struct Ownership {
+    /// A random id that distinguishes this storage from all others.
+    pub(super) writer: String,
+    tenure: Mutex<Tenure>,
+    is_fenced: AtomicBool,
+}
+
+#[derive(Default)]
+struct Tenure {
+    lease: Option<Lease>,
+    /// The version of the pointer file that this storage wrote last; `None`: it is not the owner.
+    version: Option<UpdateVersion>,
+    /// [`PointerFile::last_id`].
+    last_id: CheckpointId,
+}
+
+impl Default for Ownership {
+    fn default() -> Self {
+        let writer = format!("{:016x}", crate::job::random());
+        Self { writer, tenure: Mutex::default(), is_fenced: AtomicBool::new(false) }
+    }
+}
+
+impl Ownership {
+    fn tenure(&self) -> MutexGuard<'_, Tenure> {
+        lock(&self.tenure)
+    }
+
+    /// Lets other processes take the lineage over.
+    pub(super) fn drop_lease(&self) {
+        self.tenure().lease = None;
+    }
+
+    /// Records that another process owns the lineage, and returns the error message.
+    fn fence(&self) -> String {
+        self.is_fenced.store(true, Ordering::Relaxed);
+        FENCED.into()
+    }
+}
+
+const FENCED: &str =
+    "another process has gone on with this run and owns its checkpoints; this process is fenced";
 
 /// Why something cannot be read, without what it would have been read for.
 fn reason(error: Error) -> String {
@@ -92,80 +129,158 @@ fn reason(error: Error) -> String {
 }
 
 impl CheckpointStorage {
-    /// Goes on with a lineage that another process may still believe to be its own: from now on that one completes no checkpoint.
+    /// Whether this storage has taken the lineage over or written its pointer.
+    pub(crate) fn is_owner(&self) -> bool {
+        self.ownership.tenure().version.is_some()
+    }
+
+    /// The error that ends the job, once this storage has noticed that another process took the lineage over.
+    pub(crate) fn fenced(&self) -> Option<Error> {
+        let error = || Error::CheckpointDirectory {
+            location: self.location.clone(),
+            reason: io::Error::other(FENCED),
+        };
+        self.ownership.is_fenced.load(Ordering::Relaxed).then(error)
+    }
+
+    /// Gives up the lease when the job has ended, so that another run can resume the lineage.
+    pub(crate) fn release(&self) {
+        self.ownership.drop_lease();
+    }
+
+    /// The highest number that a checkpoint of the lineage has had, complete or not; 0 if there is none.
     ///
     /// # Errors
-    /// When somebody else does the same, or the pointer cannot be read or replaced.
-    pub(crate) fn take_over(&self) -> Result<(), Error> {
-        let Some(tenure) = &self.tenure else { return Ok(()) };
-        let failed = |reason: String| self.read_error(POINTER, reason);
-        let version = self.version_of(&self.path(POINTER)).map_err(failed)?;
-        let Some(pointer) = self.load().map_err(failed)? else { return Ok(()) };
-        *tenure.version() = version;
-        self.replace(tenure, &pointer).map_err(failed)
+    /// When the lineage cannot be listed.
+    pub(crate) fn last_checkpoint_id(&self) -> Result<CheckpointId, Error> {
+        let deleted = self.ownership.tenure().last_id;
+        Ok(self.checkpoint_ids()?.into_iter().fold(deleted, CheckpointId::max))
     }
 
-    /// Makes sure that the lineage is still this process's, if it keeps the pointer. Who was replaced without knowing must not restart
-    /// either: it would take the other one's unfinished output for its own.
-    pub(super) fn check_tenure(&self) -> Result<(), String> {
-        let Some(tenure) = self.tenure.as_ref().filter(|tenure| tenure.version().is_some()) else {
+    /// Replaces `file`, which another owner wrote, and thereby fences that owner.
+    pub(super) fn become_owner(&self, lease: Lease, file: PointerFile) -> Result<(), String> {
+        let PointerFile { pointer, last_id, version, .. } = file;
+        *self.ownership.tenure() = Tenure { lease: Some(lease), version, last_id };
+        self.write_pointer(&pointer)
+    }
+
+    /// Fails if this storage was the owner and another process has taken over. A fenced owner must not restart either: it
+    /// would take its successor's unfinished output for its own.
+    pub(super) fn check_fence(&self) -> Result<(), String> {
+        if !self.is_owner() {
             return Ok(());
-        };
-        // Where everything was deleted, nobody has gone on.
-        let Some(pointer) = self.get(POINTER).map_err(reason)? else { return Ok(()) };
-        let owner = serde_json::from_slice::<Owner>(&pointer);
-        if owner.is_ok_and(|owner| owner.writer == tenure.writer) { Ok(()) } else { Err(REPLACED.into()) }
+        }
+        // No process can take over from a pointer file that is missing or corrupt.
+        let Some(text) = self.get(POINTER).map_err(reason)? else { return Ok(()) };
+        match serde_json::from_slice::<PointerFile>(&text) {
+            Ok(file) if file.writer != self.ownership.writer => Err(self.ownership.fence()),
+            _ => Ok(()),
+        }
     }
 
-    /// Writes a manifest: where another process may have gone on with the lineage, only if it has not.
+    /// Writes a manifest, unless this storage is fenced.
     pub(super) fn put_manifest(&self, name: &str, text: String) -> Result<(), String> {
         let path = self.path(name);
-        if self.tenure.as_ref().is_none_or(|tenure| tenure.version().is_none()) {
-            let put = self.store.put(&path, PutPayload::from(text.into_bytes()));
-            return self.runtime.block_on(put).map(drop).map_err(|error| explain(&error));
+        if !(self.is_remote && self.is_owner()) {
+            self.check_fence()?;
+            return self.put(&path, text.into_bytes()).map(drop);
         }
-        // It is of an attempt that died, if it is there; whoever replaces it between now and then is no dead one.
+        // Read before the fence is checked: a manifest that appears later is the successor's.
         let version = self.version_of(&path)?;
-        self.check_tenure()?;
-        self.put_over(&path, name, text.into_bytes(), version).map(drop)
+        self.check_fence()?;
+        self.compare_and_swap(&path, name, text.into_bytes(), version).map(drop)
     }
 
-    fn replace(&self, tenure: &Tenure, pointer: &Pointer) -> Result<(), String> {
-        let text =
-            serde_json::to_vec(&Owned { pointer, writer: &tenure.writer }).map_err(|e| e.to_string())?;
-        let before = tenure.version().clone();
-        let version = self.put_over(&self.path(POINTER), POINTER, text, before)?;
-        *tenure.version() = Some(version);
+    /// Reads the pointer file; `None` if there is none.
+    pub(super) fn read_pointer(&self) -> Result<Option<PointerFile>, String> {
+        let read = self.runtime.block_on(async {
+            let found = self.store.get(&self.path(POINTER)).await?;
+            let version =
+                UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+            Ok((found.bytes().await?, version))
+        });
+        let location = format!("{}/{POINTER}", self.location);
+        let (text, version) = match read {
+            Ok(read) => read,
+            Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            Err(error) => return Err(format!("cannot read {location}: {}", explain(&error))),
+        };
+        let file: PointerFile = serde_json::from_slice(&text)
+            .map_err(|e| format!("{location} is damaged ({e}); name a checkpoint directory instead"))?;
+        if file.pointer.v != VERSION {
+            return Err(format!("{location} has version {}; this build reads {VERSION}", file.pointer.v));
+        }
+        Ok(Some(PointerFile { version: Some(version), ..file }))
+    }
+
+    fn write_pointer(&self, pointer: &Pointer) -> Result<(), String> {
+        let (version, last_id) = {
+            let tenure = self.ownership.tenure();
+            (tenure.version.clone(), tenure.last_id)
+        };
+        let (writer, process) = (self.ownership.writer.clone(), lease::this_process());
+        let file = PointerFile { pointer: pointer.clone(), writer, process, last_id, version: None };
+        let (path, text) = (self.path(POINTER), serde_json::to_vec(&file).map_err(|e| e.to_string())?);
+        let version = match self.is_remote {
+            true => self.compare_and_swap(&path, POINTER, text, version)?,
+            false => self.put(&path, text)?,
+        };
+        self.ownership.tenure().version = Some(version);
         Ok(())
     }
 
+    /// Makes sure that this storage holds the lease and is not fenced.
+    fn hold_lease(&self) -> Result<(), String> {
+        if !self.ownership.tenure().lease.as_ref().is_some_and(Lease::is_visible) {
+            let lease = self.try_lease()?.ok_or_else(|| self.ownership.fence())?;
+            self.ownership.tenure().lease = Some(lease);
+        }
+        // In S3 the write itself checks the fence.
+        if self.is_remote { Ok(()) } else { self.check_fence() }
+    }
+
+    fn put(&self, path: &Path, text: Vec<u8>) -> Result<UpdateVersion, String> {
+        let put = self.runtime.block_on(self.store.put(path, PutPayload::from(text)));
+        put.map(UpdateVersion::from).map_err(|error| explain(&error))
+    }
+
     /// Replaces this version of an object and no other; `None`: there must be none.
-    fn put_over(
+    fn compare_and_swap(
         &self,
         path: &Path,
         name: &str,
         text: Vec<u8>,
         version: Option<UpdateVersion>,
     ) -> Result<UpdateVersion, String> {
-        let has_version = version.is_some();
-        let options =
-            PutOptions { mode: version.map_or(PutMode::Create, PutMode::Update), ..PutOptions::default() };
+        let is_expected = |found: &UpdateVersion| version.as_ref().is_some_and(|v| v.e_tag == found.e_tag);
+        let mode = version.clone().map_or(PutMode::Create, PutMode::Update);
+        let options = PutOptions { mode, ..PutOptions::default() };
         let put = self.store.put_opts(path, PutPayload::from(text.clone()), options);
         match self.runtime.block_on(put) {
             Ok(put) => Ok(put.into()),
             Err(object_store::Error::Precondition { .. } | object_store::Error::AlreadyExists { .. }) => {
-                match self.get(name).map_err(reason)? {
-                    // The answer to a first attempt may have been lost.
-                    Some(found) if found == text => self.version_of(path)?.ok_or_else(|| REPLACED.into()),
-                    None if has_version => self.put_over(path, name, text, None),
-                    _ => Err(REPLACED.into()),
+                // The version first: if the content read afterwards is ours, so is that version.
+                let current = self.version_of(path)?;
+                match (self.get(name).map_err(reason)?, current) {
+                    // The response to an earlier attempt was lost.
+                    (Some(found), Some(current)) if found == text => Ok(current),
+                    // An earlier pointer was written although its request failed.
+                    (Some(found), Some(current)) if self.is_own_pointer(&found) && !is_expected(&current) => {
+                        self.compare_and_swap(path, name, text, Some(current))
+                    }
+                    (None, _) if version.is_some() => self.compare_and_swap(path, name, text, None),
+                    _ => Err(self.ownership.fence()),
                 }
             }
             Err(error) => Err(explain(&error)),
         }
     }
 
-    fn version_of(&self, path: &Path) -> Result<Option<UpdateVersion>, String> {
+    fn is_own_pointer(&self, text: &[u8]) -> bool {
+        serde_json::from_slice::<PointerFile>(text).is_ok_and(|file| file.writer == self.ownership.writer)
+    }
+
+    pub(super) fn version_of(&self, path: &Path) -> Result<Option<UpdateVersion>, String> {
         match self.runtime.block_on(self.store.head(path)) {
             Ok(found) => Ok(Some(UpdateVersion { e_tag: found.e_tag, version: found.version })),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -177,78 +292,16 @@ impl CheckpointStorage {
 /// The pointer as a file beside the checkpoints.
 impl CheckpointStore for CheckpointStorage {
     fn load(&self) -> Result<Option<Pointer>, String> {
-        let Some(bytes) = self.get(POINTER).map_err(|e| e.to_string())? else { return Ok(None) };
-        let pointer: Pointer = serde_json::from_slice(&bytes).map_err(|e| {
-            format!("{}/{POINTER} is damaged ({e}); name a checkpoint directory instead", self.location)
-        })?;
-        if pointer.v != VERSION {
-            return Err(format!(
-                "{}/{POINTER} has version {}; this build reads {VERSION}",
-                self.location, pointer.v
-            ));
-        }
-        Ok(Some(pointer))
+        Ok(self.read_pointer()?.map(|file| file.pointer))
     }
 
     fn publish(&self, pointer: &Pointer) -> Result<(), String> {
         let failed = |reason: String| format!("{}/{POINTER}: {reason}", self.location);
-        if let Some(tenure) = &self.tenure {
-            self.replace(tenure, pointer).map_err(failed)?;
-        } else {
-            let text = serde_json::to_vec(pointer).map_err(|e| e.to_string())?;
-            let path = self.path(POINTER);
-            let put = self.store.put(&path, PutPayload::from(text));
-            self.runtime.block_on(put).map_err(|e| failed(e.to_string()))?;
+        if self.is_durable() {
+            self.hold_lease().map_err(failed)?;
         }
+        self.write_pointer(pointer).map_err(failed)?;
         fault::point("pointer-written");
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use object_store::memory::InMemory;
-
-    use super::*;
-    use crate::checkpoint::manifest::Manifest;
-    use crate::checkpoint::manifest::tests::manifest;
-
-    /// A process with the checkpoints that are in `store`, as if that were a bucket.
-    fn process(store: &Arc<InMemory>) -> CheckpointStorage {
-        let mut storage =
-            CheckpointStorage::new(store.clone(), "s3://b/l".into(), "l", true).expect("a runtime");
-        storage.tenure = Some(Tenure::default());
-        storage
-    }
-
-    #[test]
-    fn who_was_replaced_completes_no_checkpoint_and_restores_none() {
-        let store = Arc::new(InMemory::new());
-        let pointer = |checkpoint| Pointer { v: VERSION, retained: vec![checkpoint], kept: Vec::new() };
-        let of = |checkpoint, job: &str| Manifest { checkpoint, job: job.into(), ..manifest() };
-        let old = process(&store);
-        for checkpoint in [1, 2] {
-            old.write_manifest(&of(checkpoint, "old")).expect("written");
-            old.publish(&pointer(checkpoint)).expect("it is the only one");
-        }
-        // It dies between the manifest and the pointer, as far as anybody knows.
-        old.write_manifest(&of(3, "old")).expect("written");
-        let new = process(&store);
-        new.take_over().expect("there is a pointer");
-        assert_eq!(new.load(), Ok(Some(pointer(2))));
-        new.write_manifest(&of(3, "new")).expect("that of the old one does not count");
-        new.publish(&pointer(3)).expect("it has taken over");
-        assert!(old.publish(&pointer(3)).expect_err("replaced").contains("another process"));
-        assert!(
-            old.write_manifest(&of(3, "old")).expect_err("replaced").to_string().contains("another process")
-        );
-        assert!(old.manifest(2).expect_err("replaced").to_string().contains("another process"));
-        assert_eq!(new.manifest(3).expect("whole").job, "new");
-        assert_ne!(new.state_object(4, "w"), old.state_object(4, "w"));
-        new.runtime.block_on(new.store.delete(&new.path(POINTER))).expect("it is there");
-        new.write_manifest(&of(4, "new")).expect("nobody has gone on");
-        new.publish(&pointer(4)).expect("nobody has gone on");
     }
 }

@@ -14,7 +14,7 @@ use streamkeeper_files::{disk, explain, own_directory};
 
 use crate::checkpoint::increment::Parts;
 use crate::checkpoint::manifest::{Manifest, StateEntry, decode_frames};
-use crate::checkpoint::pointer::Tenure;
+use crate::checkpoint::pointer::Ownership;
 use crate::checkpoint::state_object::StateObject;
 use crate::element::CheckpointId;
 use crate::error::{Error, OperatorError};
@@ -24,6 +24,10 @@ use crate::state::{Frame, ReadParts, SnapshotFn, StateKind, StateSegment, StateW
 pub use super::pointer::{CheckpointStore, Pointer};
 
 pub(crate) const MANIFEST: &str = "_metadata";
+
+/// The file, in the directory of a lineage, that names the cluster job that owns the lineage.
+#[doc(hidden)]
+pub const OWNER_FILE: &str = "_owner";
 
 /// State of which every checksum is checked before a job begins with it: a second's work.
 const MAX_VERIFIED_BYTES: u64 = 256 << 20;
@@ -51,8 +55,9 @@ pub struct CheckpointStorage {
     pub(super) location: String,
     /// What all keys begin with; only of a directory in S3, whose bucket is the store.
     root: Path,
-    /// Of a directory in S3: how the pointer is kept from others.
-    pub(super) tenure: Option<Tenure>,
+    /// Whether it is in S3.
+    pub(super) is_remote: bool,
+    pub(super) ownership: Ownership,
     lineage: String,
     /// Whether what is written here outlives the process.
     durable: bool,
@@ -72,7 +77,7 @@ impl CheckpointStorage {
             disk::check_remote(directory).map_err(fail)?;
             let (store, root) = streamkeeper_files::store(directory).map_err(fail)?;
             let storage = Self::new(store, location, lineage, true)?;
-            return Ok(Self { root, tenure: Some(Tenure::default()), ..storage });
+            return Ok(Self { root, is_remote: true, ..storage });
         }
         let store = own_directory(directory, true).map_err(fail)?;
         Self::new(store, location, lineage, true)
@@ -114,12 +119,28 @@ impl CheckpointStorage {
             .build()
             .map_err(|e| Error::InvalidJob(format!("the checkpoint writer cannot start: {e}")))?;
         let (root, lineage) = (Path::ROOT, lineage.to_owned());
-        Ok(Self { store, runtime, location, root, tenure: None, lineage, durable, savepoint: false })
+        let ownership = Ownership::default();
+        Ok(Self {
+            store,
+            runtime,
+            location,
+            root,
+            is_remote: false,
+            ownership,
+            lineage,
+            durable,
+            savepoint: false,
+        })
     }
 
     /// Whether checkpoints outlive the process.
     pub fn is_durable(&self) -> bool {
         self.durable
+    }
+
+    /// The directory of the lineage, for messages.
+    pub(crate) fn location(&self) -> &str {
+        &self.location
     }
 
     /// The directory of a checkpoint, as users name it.
@@ -129,7 +150,7 @@ impl CheckpointStorage {
 
     /// Where an object is in the file system, if it is in one.
     pub(super) fn absolute(&self, name: &str) -> Option<PathBuf> {
-        let is_local = self.durable && self.tenure.is_none();
+        let is_local = self.durable && !self.is_remote;
         let path = std::path::absolute(&self.location).ok().filter(|_| is_local)?;
         Some(path.join(Path::from(name).as_ref()))
     }
@@ -147,10 +168,10 @@ impl CheckpointStorage {
 
     pub(super) fn state_object(&self, checkpoint: CheckpointId, writer: &str) -> String {
         let name = state_name(writer);
-        match &self.tenure {
-            // Nobody else's has this name.
-            Some(tenure) if !self.savepoint => self.object(checkpoint, &format!("{name}-{}", tenure.writer)),
-            _ => self.object(checkpoint, &name),
+        match self.is_remote && !self.savepoint {
+            // A fenced owner may still be writing, so each writer has names of its own.
+            true => self.object(checkpoint, &format!("{name}-{}", self.ownership.writer)),
+            false => self.object(checkpoint, &name),
         }
     }
 
@@ -175,7 +196,7 @@ impl CheckpointStorage {
         if snapshots.is_empty() {
             return Ok(Vec::new());
         }
-        self.check_tenure().map_err(fail)?;
+        self.check_fence().map_err(fail)?;
         let mut object = StateObject::new(self, self.state_object(checkpoint, writer));
         // Where the parts of each operator end, and what they build on.
         let mut operators = Vec::with_capacity(snapshots.len());
@@ -297,21 +318,7 @@ impl CheckpointStorage {
         if manifest.states.iter().map(|entry| entry.length).sum::<u64>() <= MAX_VERIFIED_BYTES {
             return self.parts(manifest, |_| true).try_for_each(|part| part.map(drop));
         }
-        let mut ends: BTreeMap<&str, u64> = BTreeMap::new();
-        for entry in &manifest.states {
-            let end = ends.entry(&entry.object).or_default();
-            *end = (*end).max(entry.offset.saturating_add(entry.length));
-        }
-        for (object, end) in ends {
-            let bytes = self
-                .size(object)?
-                .ok_or_else(|| self.read_error(object, "the file is missing, the manifest names it"))?;
-            if bytes < end {
-                let reason = format!("the file is truncated: it has {bytes} bytes, the manifest names {end}");
-                return Err(self.read_error(object, reason));
-            }
-        }
-        Ok(())
+        self.references(&manifest.states)?.intact().map(drop)
     }
 
     /// Reads the manifest of a checkpoint.
@@ -320,7 +327,7 @@ impl CheckpointStorage {
     /// When it is missing or damaged.
     pub fn manifest(&self, checkpoint: CheckpointId) -> Result<Manifest, Error> {
         let name = self.object(checkpoint, MANIFEST);
-        self.check_tenure().map_err(|reason| self.read_error(&name, reason))?;
+        self.check_fence().map_err(|reason| self.read_error(&name, reason))?;
         let text = self.get(&name)?.ok_or_else(|| {
             self.read_error(
                 &name,
@@ -351,7 +358,7 @@ impl CheckpointStorage {
     }
 
     /// How many bytes an object has.
-    fn size(&self, object: &str) -> Result<Option<u64>, Error> {
+    pub(super) fn size(&self, object: &str) -> Result<Option<u64>, Error> {
         let (store, path) = self.find(object)?;
         match self.runtime.block_on(store.head(&path)) {
             Ok(found) => Ok(Some(found.size)),
@@ -469,20 +476,25 @@ impl CheckpointStorage {
         checkpoints.iter().for_each(|checkpoint| self.delete_but(*checkpoint, &needed, with_claimed));
     }
 
+    /// The numbers of all `chk-N` directories of the lineage, including those without a manifest.
+    pub(super) fn checkpoint_ids(&self) -> Result<BTreeSet<CheckpointId>, Error> {
+        let found = self.runtime.block_on(self.store.list_with_delimiter(Some(&self.path(""))));
+        let found = found.map_err(|error| self.read_error("", explain(&error)))?;
+        let id = |path: &Path| path.filename()?.strip_prefix("chk-")?.parse().ok();
+        Ok(found.common_prefixes.iter().filter_map(id).collect())
+    }
+
     /// Removes a checkpoint of a job that has ended, but for what the job's others have of it.
     pub(super) fn delete_one(&self, checkpoint: CheckpointId) -> Result<(), Error> {
-        let lineage = self.path("");
-        let found = self.runtime.block_on(self.store.list_with_delimiter(Some(&lineage)));
-        let found = found.map_err(|error| self.read_error("", explain(&error)))?;
-        let ids = found.common_prefixes.iter().filter_map(|path| {
-            path.filename().and_then(|name| name.strip_prefix("chk-")).and_then(|id| id.parse().ok())
-        });
         let mut others = Vec::new();
-        for other in ids.filter(|id| *id != checkpoint) {
+        for other in self.checkpoint_ids()?.into_iter().filter(|id| *id != checkpoint) {
             // Files that others have left are no checkpoint.
             others.extend(self.size(&self.object(other, MANIFEST))?.map(|_| other));
         }
-        self.delete_but_for(&[checkpoint], others.into_iter(), false);
+        self.delete_but_for(&[checkpoint], others.iter().copied(), false);
+        if others.is_empty() {
+            self.delete_object(&self.path(OWNER_FILE));
+        }
         Ok(())
     }
 
@@ -539,7 +551,7 @@ impl CheckpointStorage {
         self.delete_where(checkpoint, is_part);
     }
 
-    fn delete_object(&self, path: &Path) {
+    pub(super) fn delete_object(&self, path: &Path) {
         match self.runtime.block_on(self.store.delete(path)) {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
             Err(e) => tracing::warn!("cannot delete {path} of an old checkpoint: {}", explain(&e)),

@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::{JobConfig, JobHandle, new_lineage, start};
 use crate::checkpoint::coordinator::CoordinatorConfig;
 use crate::checkpoint::import::import;
-use crate::checkpoint::location::{Found, find};
-use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, MANIFEST, Restored};
+use crate::checkpoint::location::{Found, Location, find};
+use crate::checkpoint::storage::{CheckpointStorage, MANIFEST, Restored};
+use crate::checkpoint::takeover::{Resume, Takeover};
 use crate::config::JobSettings;
-use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::graph::JobGraph;
 use crate::live_config::ConfigSnapshot;
@@ -18,10 +18,16 @@ use crate::live_config::ConfigSnapshot;
 /// Bytes that wait between two subtasks.
 const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;
 
-/// Starts a job: afresh, or from what `from` names (see [`find`]). After a crash that is a checkpoint of the same run, which goes on under
-/// its lineage; with a savepoint, or a checkpoint of a cluster's job, another run begins. Checkpoints are
-/// kept in `settings.checkpoint_directory`, or in memory. `config` is what its rows are computed under, [`JobHandle::reconfigure`]
-/// changes it.
+/// How often the import of a live run's latest checkpoint is attempted.
+const MAX_FORK_ATTEMPTS: usize = 5;
+
+/// A job's storage, its lineage, and the checkpoint that it restores.
+type StartingPoint = (CheckpointStorage, String, Option<Restored>);
+
+/// Starts a job: afresh, or from what `from` names (see [`find`]). The newest checkpoint of a run that has ended or crashed is
+/// resumed in that run's lineage. Anything else begins a new lineage: a savepoint, a checkpoint of a cluster's job or of a live
+/// run, or an older checkpoint. A new lineage is in `settings.checkpoint_directory`, or in memory. `config` is what its rows
+/// are computed under, [`JobHandle::reconfigure`] changes it.
 ///
 /// # Errors
 /// When the graph is invalid, or there is no such checkpoint, or it does not fit; nothing was started then.
@@ -35,18 +41,7 @@ pub fn launch(
     let (storage, lineage, restore) = match from {
         Some(path) => match find(path)? {
             Found::Checkpoint(location) if location.is_of_a_run() => {
-                let storage = CheckpointStorage::directory(&location.directory, &location.lineage)?;
-                storage.take_over()?;
-                let restored = whole(&storage, location.checkpoint)?;
-                if names_checkpoint(path) && !settings.claim {
-                    keep(&storage, location.checkpoint)?;
-                }
-                tracing::info!(
-                    checkpoint = location.checkpoint,
-                    lineage = location.lineage,
-                    "resuming from a checkpoint"
-                );
-                (storage, location.lineage, Some(restored))
+                resume_or_fork(path, location, settings)?
             }
             Found::Checkpoint(location) if settings.claim => {
                 return Err(Error::InvalidJob(format!(
@@ -55,11 +50,9 @@ pub fn launch(
                 )));
             }
             _ => {
-                let (storage, lineage) = fresh(settings)?;
-                let checkpoint = import(&storage, &lineage, path, settings.claim)?;
-                let restored = whole(&storage, checkpoint)?;
-                tracing::info!(path = %path.display(), lineage, "beginning with a savepoint, or a checkpoint of a cluster's job");
-                (storage, lineage, Some(restored))
+                let begun = begin_with(path, settings)?;
+                tracing::info!(path = %path.display(), lineage = begun.1, "beginning with a savepoint, or a checkpoint of a cluster's job");
+                begun
             }
         },
         None => {
@@ -81,22 +74,52 @@ fn names_checkpoint(path: &Path) -> bool {
     name.is_some_and(|name| name.starts_with("chk-"))
 }
 
-/// What somebody has named is theirs: the run that goes on from it does not delete it.
-fn keep(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Error> {
-    let failed = |reason| Error::CheckpointWrite { checkpoint, location: "pointer".into(), reason };
-    let Some(mut pointer) = storage.load().map_err(failed)? else { return Ok(()) };
-    if pointer.kept.contains(&checkpoint) {
-        return Ok(());
+/// Resumes the run that `path` names, at `location`, or forks it.
+fn resume_or_fork(path: &Path, location: Location, settings: &JobSettings) -> Result<StartingPoint, Error> {
+    let storage = CheckpointStorage::directory(&location.directory, &location.lineage)?;
+    let resume = match names_checkpoint(path) {
+        true => Resume::Named { checkpoint: location.checkpoint, keep: !settings.claim },
+        false => Resume::Latest,
+    };
+    let reason = match storage.take_over(resume)? {
+        Takeover::Owned(manifest) => {
+            let (checkpoint, lineage) = (manifest.checkpoint, location.lineage);
+            tracing::info!(checkpoint, lineage, "resuming from a checkpoint");
+            return Ok((storage, lineage, Some(Restored { manifest: *manifest, segments: Arc::default() })));
+        }
+        Takeover::Fork(reason) => reason,
+    };
+    if settings.claim && storage.has_live_owner()? {
+        return Err(Error::InvalidJob(format!(
+            "checkpoint {} cannot be claimed: its run is still alive, and may need it; start without --claim",
+            location.path().display()
+        )));
     }
-    pointer.kept.push(checkpoint);
-    storage.publish(&pointer).map_err(failed)
+    let mut fork = begin_with(path, settings);
+    if matches!(resume, Resume::Latest) {
+        // The live run may replace its latest checkpoint during the import.
+        for _ in 1..MAX_FORK_ATTEMPTS {
+            if matches!(fork, Err(Error::CheckpointRead { .. })) {
+                fork = begin_with(&location.directory.join(&location.lineage), settings);
+            }
+        }
+    }
+    let fork = fork?;
+    let own = settings.checkpoint_directory.as_ref().map(|directory| directory.join(&fork.1));
+    tracing::warn!(
+        "this run is a fork of {}, because {reason}. It writes the rows after that checkpoint again, and stores its own checkpoints in {}",
+        path.display(),
+        own.map_or_else(|| "memory".into(), |directory| directory.display().to_string())
+    );
+    Ok(fork)
 }
 
-/// What a checkpoint consists of, if it is all there. The tasks read its state.
-fn whole(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<Restored, Error> {
-    let manifest = storage.manifest(checkpoint)?;
+/// Begins a new lineage with the savepoint or checkpoint that `path` names. The tasks read its state.
+fn begin_with(path: &Path, settings: &JobSettings) -> Result<StartingPoint, Error> {
+    let (storage, lineage) = fresh(settings)?;
+    let manifest = storage.manifest(import(&storage, &lineage, path, settings.claim)?)?;
     storage.verify(&manifest)?;
-    Ok(Restored { manifest, segments: Arc::default() })
+    Ok((storage, lineage, Some(Restored { manifest, segments: Arc::default() })))
 }
 
 /// A lineage of its own, and where its checkpoints are.

@@ -7,7 +7,9 @@ use std::time::Duration;
 use super::master::MasterEvent;
 use super::workers::{Deposed, Workers};
 use super::{Begin, JobConfig, JobHandle, MasterSetup, running, start_on_thread};
-use crate::checkpoint::storage::{CheckpointStorage, Restored};
+use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, Restored};
+use crate::checkpoint::takeover::{Resume, Takeover};
+use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::executor::order::{Order, Worker, WorkerId};
 use crate::executor::{ExecutorSetup, TaskExecutor, metrics_of};
@@ -41,10 +43,25 @@ fn this() -> Worker {
     Worker { id: ONLY.into(), exchange_address: String::new() }
 }
 
+/// Takes over a lineage that another run has written, unless the caller has done so.
+fn own(storage: &CheckpointStorage, checkpoint: CheckpointId) -> Result<(), Error> {
+    if !storage.is_durable() || storage.is_owner() || storage.load() == Ok(None) {
+        return Ok(());
+    }
+    match storage.take_over(Resume::Named { checkpoint, keep: false })? {
+        Takeover::Owned(_) => Ok(()),
+        Takeover::Fork(reason) => Err(Error::CheckpointRead {
+            location: storage.path_of(checkpoint),
+            reason: format!("{reason}; import it into a new lineage, as `launch` does"),
+        }),
+    }
+}
+
 /// Starts a job in this process, from `restore` if given. The storage must be that of `config.lineage`.
 ///
 /// # Errors
-/// When the graph is invalid or the checkpoint does not fit it; nothing was started then.
+/// When the graph is invalid, the checkpoint does not fit it, or the lineage has a live owner or a newer checkpoint; nothing was
+/// started then.
 pub fn start(
     graph: JobGraph,
     mut config: JobConfig,
@@ -52,6 +69,9 @@ pub fn start(
     restore: Option<Restored>,
 ) -> Result<JobHandle, Error> {
     graph.validate()?;
+    if let Some(restored) = &restore {
+        own(&storage, restored.manifest.checkpoint)?;
+    }
     running::prepare();
     config.cancellation = config.cancellation.at_most(PATIENCE);
     let begin = restore.map_or(Begin::Fresh, |restored| Begin::Restore(restored.manifest.checkpoint));

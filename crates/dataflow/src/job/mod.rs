@@ -377,7 +377,7 @@ fn start_with(
     let metrics = Arc::new(JobMetrics::default());
     let begin = setup.begin.clone();
     let (told, seen) = (events.clone(), observed.clone());
-    let master = Master::new(setup, &begin, config, told, seen, metrics.clone(), surroundings);
+    let master = Master::new(setup, &begin, config, told, seen, metrics.clone(), surroundings)?;
     Ok((master, JobHandle { master: None, events, observed, metrics, kept: Vec::new(), checkpoints: None }))
 }
 
@@ -437,6 +437,20 @@ pub fn check_adoptable_from(
 ) -> Result<(), Error> {
     let manifest = storage.read_where(checkpoint, |entry| entry.name.starts_with('$'))?.manifest;
     check_fits(graph, &manifest, format!("{}/chk-{checkpoint}", manifest.lineage), allow)
+}
+
+/// Checks that the files exist from which the operators of `graph` restore a checkpoint of their job.
+///
+/// # Errors
+/// Names a file that is missing or truncated.
+#[doc(hidden)]
+pub fn check_state_files(
+    graph: &JobGraph,
+    storage: &CheckpointStorage,
+    checkpoint: CheckpointId,
+) -> Result<(), Error> {
+    let manifest = storage.read_for(graph, checkpoint, |_| false)?.manifest;
+    storage.references(master::states_of(&manifest, &graph.vertices))?.intact().map(drop)
 }
 
 fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bool) -> Result<(), Error> {

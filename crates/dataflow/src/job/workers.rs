@@ -45,6 +45,12 @@ pub trait Workers: Send {
     fn notices(&self) -> Option<Tell> {
         None
     }
+
+    /// The job's id in the log, if the process has several jobs and the id may differ from the lineage.
+    #[doc(hidden)]
+    fn job_id(&self) -> Option<String> {
+        None
+    }
 }
 
 /// What a master takes over from one that led before.

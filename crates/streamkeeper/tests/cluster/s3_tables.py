@@ -413,6 +413,37 @@ def fenced(tour):
     tour.checks += 1
 
 
+def forked(tour):
+    """A run that starts from the checkpoints of a live one is a fork, although the live one takes no further checkpoint."""
+    script = PACED.format(rate=100, rows=100_000, last=99_999) + table("f", "forked") + "INSERT INTO f SELECT id, 'x' FROM made;"
+
+    def start(name, *arguments, pause):
+        keys = {"execution.checkpointing.interval": "200 ms", "execution.checkpointing.min-pause": pause,
+                "execution.checkpointing.dir": f"s3://{BUCKET}/{name}"}
+        process = subprocess.Popen(tour.command("sql", "--quiet", "-e", script, *arguments, **keys), stderr=subprocess.DEVNULL)
+        processes.append(process)
+        end = time.monotonic() + 60
+        while not pointers(name) and process.poll() is None and time.monotonic() < end:
+            time.sleep(0.05)
+        check(pointers(name), f"the run with checkpoints in {name} has completed none there")
+
+    def pointers(name):
+        keys = [key for key in tour.s3.keys(f"{name}/") if key.endswith("/_latest")]
+        return [json.load(tour.s3.client.get_object(Bucket=BUCKET, Key=key)["Body"]) for key in keys]
+
+    processes = []
+    try:
+        start("original", pause="1 h")
+        before = pointers("original")
+        start("fork", "--from-checkpoint", f"s3://{BUCKET}/original", pause="0 ms")
+        check(pointers("original") == before and processes[0].poll() is None, "the fork has taken the original run over")
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+    tour.checks += 1
+
+
 def on_a_cluster(tour, rng, faults):
     """A cluster with all its checkpoints in S3, whose processes are killed; a savepoint there, and what it goes on to."""
     rows, s3 = 2000 * (faults + 3), tour.s3
@@ -487,6 +518,7 @@ def main():
         "refused": lambda: refused(tour),
         "killed": lambda: killed(tour, rng, args.faults),
         "fenced": lambda: fenced(tour),
+        "forked": lambda: forked(tour),
         "on_a_cluster": lambda: on_a_cluster(tour, rng, args.faults),
     }
     try:

@@ -2,14 +2,16 @@
 //!
 //! Invariant: the tasks' state is durable before they answer; the enumerators' state, the manifest and the pointer are
 //! written by one thread, each durable before the next; tasks hear of a checkpoint only after its pointer is, and an old one
-//! is deleted only after that.
+//! is deleted only after that. The manifest is written only if every file that it refers to exists.
 
 use std::collections::BTreeMap;
 
 use super::lost::least_retained;
 use super::{ENUMERATOR, Flight, Master, MasterEvent, Stop};
 use crate::checkpoint::coordinator::{Effect, Event};
+use crate::checkpoint::increment::{FILES_LOST, needs_full_checkpoint};
 use crate::checkpoint::manifest::{Manifest, StateEntry, VERSION};
+use crate::checkpoint::references::References;
 use crate::checkpoint::savepoint;
 use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, Pointer};
 use crate::element::{Barrier, BarrierKind, CheckpointId};
@@ -20,17 +22,32 @@ use crate::state::SnapshotFn;
 use crate::task::TaskId;
 use crate::time::Timestamp;
 
-/// What was written of a checkpoint: size in bytes, and which ones the job can restart from; `None`: the same as before.
-pub(super) type Written = (u64, Option<Vec<CheckpointId>>);
+/// The outcome of writing a checkpoint.
+pub(in crate::job) enum Written {
+    /// The job can restart from `retained` now. `bytes` is what was written for this checkpoint.
+    Checkpoint { bytes: u64, retained: Vec<CheckpointId>, needs_full: bool },
+    /// The job restarts from the same checkpoints as before.
+    Savepoint { bytes: u64 },
+    /// Nothing was written, because a file that the checkpoint refers to is missing or truncated.
+    FilesLost(Error),
+}
 
 /// The enumerators' object of state.
 const MASTER: &str = "master";
 
+/// How often in a row a checkpoint that refers to lost files is retried. Whatever deletes them may not have finished.
+const MAX_LOSS_RETRIES: u32 = 3;
+
 impl Master {
     pub(super) fn coordinate(&mut self, event: Event) -> Option<Stop> {
         let now = self.clock.steady_ms();
+        let effects = self.coordinator.step(event, now);
+        self.apply(effects, now)
+    }
+
+    fn apply(&mut self, effects: Vec<Effect>, now: Timestamp) -> Option<Stop> {
         let mut stop = None;
-        for effect in self.coordinator.step(event, now) {
+        for effect in effects {
             match effect {
                 Effect::Trigger(barrier) => self.trigger(barrier, now),
                 Effect::Write(_) => self.write(),
@@ -41,6 +58,9 @@ impl Master {
                         savepoint::abandon(&savepoint);
                     }
                     self.broadcast(&Order::Aborted(checkpoint));
+                    if let Some(error) = self.storage.fenced() {
+                        return Some(Stop::Failed(error));
+                    }
                 }
                 Effect::Completed(barrier) if barrier.kind == BarrierKind::Savepoint => {
                     self.broadcast(&Order::Kept(barrier.checkpoint));
@@ -64,7 +84,8 @@ impl Master {
 
     fn trigger(&mut self, mut barrier: Barrier, now: Timestamp) {
         let is_checkpoint = !barrier.kind.ends_job() && barrier.savepoint.is_none();
-        barrier.builds_on = (is_checkpoint && self.config.incremental).then(|| self.latest.unwrap_or(0));
+        let base = self.latest.filter(|_| !self.needs_full).unwrap_or(0);
+        barrier.builds_on = (is_checkpoint && self.config.incremental).then_some(base);
         let mut snapshots: Vec<(String, SnapshotFn)> = Vec::new();
         for (v, enumerator) in &self.enumerators {
             let captured = enumerator.snapshot();
@@ -142,25 +163,30 @@ impl Master {
         let (storage, pointer, events) = (self.storage.clone(), self.pointer.clone(), self.events.clone());
         let write = move || {
             let write_all = || {
-                let states = match &savepoint {
-                    None => storage.write_state(checkpoint, MASTER, snapshots),
-                    Some(path) => savepoint::storage(path)?.write_state(checkpoint, MASTER, snapshots),
+                let of_savepoint = savepoint.as_deref().map(savepoint::storage).transpose()?;
+                let target = of_savepoint.as_ref().unwrap_or(&*storage);
+                let mut stored_bytes = match target.references(&manifest.states)? {
+                    References::Broken(error) if savepoint.is_none() => return Ok(Written::FilesLost(error)),
+                    references => references.intact()?,
                 };
-                manifest.states.extend(states?);
+                let own = target.write_state(checkpoint, MASTER, snapshots)?;
+                stored_bytes += own.iter().map(|entry| entry.length).sum::<u64>();
+                manifest.states.extend(own);
                 manifest.v = manifest.least_version();
                 let bytes = match &savepoint {
                     None => storage.write_manifest(&manifest)?,
                     Some(path) => {
                         let (bytes, last) = savepoint::write_manifest(path, &manifest)?;
                         if !last.kind.ends_job() {
-                            return Ok((bytes, None));
+                            return Ok(Written::Savepoint { bytes });
                         }
                         storage.write_manifest(&last)?;
                         bytes
                     }
                 };
                 let retained = publish(&storage, &*pointer, (retained, kept), checkpoint, num_retained)?;
-                Ok((bytes, Some(retained)))
+                let needs_full = needs_full_checkpoint(&manifest, stored_bytes);
+                Ok(Written::Checkpoint { bytes, retained, needs_full })
             };
             let written = write_all();
             // A master that is gone does not need to know.
@@ -186,11 +212,11 @@ impl Master {
             writing.join();
         }
         self.note_written(checkpoint, &result);
-        let flight = self.flight.take_if(|_| result.is_ok());
         let event = match result {
             Err(error) => Event::WriteFailed(checkpoint, error.to_string()),
-            Ok((bytes, _)) => {
-                let started = flight.map_or(0, |f| f.started);
+            Ok(Written::FilesLost(error)) => return self.on_files_lost(checkpoint, &error),
+            Ok(Written::Checkpoint { bytes, .. } | Written::Savepoint { bytes }) => {
+                let started = self.flight.take().map_or(0, |f| f.started);
                 self.metrics.last_checkpoint_duration.set(self.clock.steady_ms() - started);
                 self.metrics.last_checkpoint_size.set(bytes as i64);
                 self.metrics.last_checkpoint_id.set(checkpoint as i64);
@@ -200,19 +226,37 @@ impl Master {
         };
         self.coordinate(event)
     }
-}
 
-impl Master {
+    /// Replaces a checkpoint that refers to a lost file with a full one. The tasks have all state, while a restart would need
+    /// that file; so only repeated losses count as failed checkpoints.
+    fn on_files_lost(&mut self, checkpoint: CheckpointId, error: &Error) -> Option<Stop> {
+        self.needs_full = true;
+        // The text is the same each time, because a job has a limited number of different notices.
+        self.notices.warn(format_args!(
+            "{FILES_LOST} in {}, so earlier checkpoints may not restore; a full checkpoint replaces them. Do not delete `chk-N` \
+             directories of a running job, by hand or by a lifecycle rule: later checkpoints refer to their files",
+            self.storage.location()
+        ));
+        self.losses = self.losses.saturating_add(1);
+        if self.losses > MAX_LOSS_RETRIES {
+            return self.coordinate(Event::WriteFailed(checkpoint, error.to_string()));
+        }
+        let now = self.clock.steady_ms();
+        let effects = self.coordinator.retry(checkpoint, error.to_string(), now);
+        self.apply(effects, now)
+    }
+
     /// Knows what a restart begins with now.
     pub(super) fn note_written(&mut self, checkpoint: CheckpointId, result: &Result<Written, Error>) {
         match result {
-            Err(_) => {}
-            Ok((_, Some(retained))) => {
+            Err(_) | Ok(Written::FilesLost(_)) => {}
+            Ok(Written::Checkpoint { retained, needs_full, .. }) => {
+                (self.needs_full, self.losses) = (*needs_full, 0);
                 self.latest = Some(checkpoint);
                 self.retained.clone_from(retained);
                 self.savepoint = None;
             }
-            Ok((_, None)) => {
+            Ok(Written::Savepoint { .. }) => {
                 let path = self.flight.as_ref().and_then(|flight| flight.barrier.savepoint.clone());
                 self.savepoint = path.map(|path| (checkpoint, path));
             }

@@ -5,17 +5,17 @@
 //! runs what is durable before a task is started. Tasks that stand still on a worker that is to run none of the region's are stopped
 //! after that; those on others are their workers' to use or to stop.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ENUMERATOR, Event, Master, Stop, Task};
 use crate::channel::lock;
 use crate::checkpoint::coordinator::Subtask;
-use crate::checkpoint::manifest::Manifest;
+use crate::checkpoint::increment::needs_full_checkpoint;
+use crate::checkpoint::manifest::{Manifest, StateEntry};
 use crate::checkpoint::storage::Restored;
 use crate::error::{Error, OperatorError};
 use crate::executor::order::{Deployment, Order, Worker, WorkerId};
-use crate::graph::VertexId;
-use crate::job::JobStatus;
+use crate::graph::{Vertex, VertexId};
 use crate::notice::{self, committing};
 use crate::sink::{COMMITTABLES, Committable, Committer};
 use crate::source::Assignment;
@@ -67,7 +67,7 @@ impl Master {
             Ok(true) => self.restarting.retain(|region, _| !vertices.contains(region)),
         }
         if self.restarting.is_empty() {
-            self.set_status(JobStatus::Running);
+            self.check_running();
             return self.coordinate(Event::Resumed);
         }
         None
@@ -91,6 +91,12 @@ impl Master {
                 Some(self.storage.read_for(&self.graph, checkpoint, |entry| entry.name.starts_with('$'))?)
             }
         };
+        if let Some(Restored { manifest, .. }) = &latest {
+            // Otherwise the tasks would start and fail, again and again.
+            let states = states_of(manifest, vertices.iter().map(|v| &self.graph.vertices[*v]));
+            let stored_bytes = self.storage.references(states)?.intact()?;
+            self.needs_full |= needs_full_checkpoint(manifest, stored_bytes);
+        }
         let splits = self.watching_commits(|master| master.prepare_all(vertices, latest.as_ref()))?;
         let mut limits = BTreeMap::new();
         for &v in vertices {
@@ -127,6 +133,9 @@ impl Master {
             for (s, slot) in slots.iter().enumerate().take(self.graph.vertices[v].parallelism) {
                 let task = Task { attempt, worker: slot.id.clone(), finished: false, exited: false };
                 self.tasks.insert((v, s), task);
+                if self.latest.is_some() {
+                    self.restoring.insert((v, s));
+                }
             }
         }
         for worker in workers {
@@ -248,6 +257,15 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         Self::Error(error)
     }
+}
+
+/// The entries of a manifest that `vertices` restore.
+pub(in crate::job) fn states_of<'a>(
+    manifest: &'a Manifest,
+    vertices: impl IntoIterator<Item = &'a Vertex>,
+) -> impl Iterator<Item = &'a StateEntry> {
+    let uids: BTreeSet<&String> = vertices.into_iter().flat_map(|vertex| &vertex.operators).collect();
+    manifest.states.iter().filter(move |entry| uids.contains(&entry.uid))
 }
 
 /// The items of a list state.

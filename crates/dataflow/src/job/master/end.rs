@@ -46,7 +46,8 @@ impl Master {
             // Another master may be able to read it.
             Err(error) => !matches!(error, Error::CheckpointRead { .. }),
         };
-        let leads = !matches!(result, Ok(JobStatus::Suspended)) && self.hear_last_words(inbox);
+        let is_replaced = matches!(result, Ok(JobStatus::Suspended)) || self.storage.fenced().is_some();
+        let leads = !is_replaced && self.hear_last_words(inbox);
         if leads && ends_otherwise {
             self.watching_commits(|master| master.conclude());
         }

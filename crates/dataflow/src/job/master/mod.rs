@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use self::checkpoints::Written;
-pub(super) use self::deploy::items;
+pub(super) use self::deploy::{items, states_of};
 use self::requests::Asked;
 use super::alignment::{AlignmentGroups, Limits};
 use super::trigger::{Reply, Trigger};
@@ -112,6 +112,12 @@ pub(super) struct Master {
     kept: Vec<CheckpointId>,
     /// One that has completed since `latest`: what it holds is not committed.
     savepoint: Option<(CheckpointId, String)>,
+    /// The next checkpoint must not build on `latest`: files of it are lost, or hold too much superseded state.
+    needs_full: bool,
+    /// Checkpoints since the last completed one that referred to lost files.
+    losses: u32,
+    /// Subtasks that were deployed with state, and have not reported that they run.
+    restoring: BTreeSet<Subtask>,
     regions: Vec<VertexId>,
     /// Who runs which slot; `None`: nobody yet, or the worker is lost.
     slots: Vec<Option<Worker>>,
@@ -196,7 +202,7 @@ impl Master {
         observed: Arc<Mutex<Observed>>,
         metrics: Arc<JobMetrics>,
         surroundings: Surroundings,
-    ) -> Self {
+    ) -> Result<Self, Error> {
         let MasterSetup { graph, config: job, storage, pointer, workers, on_status, .. } = setup;
         let Surroundings { clock, spawn, has_threads } = surroundings;
         let subtasks = graph.vertices.iter().enumerate();
@@ -209,21 +215,26 @@ impl Master {
             None
         });
         let (retained, kept) = lost::known(begin, known);
-        // In a cluster the lineage is the job's id; alone in its process it needs none.
+        // A job that is alone in its process needs no label.
         let tell = workers.notices();
-        let notices = Notices::new(tell.is_some().then(|| job.lineage.clone()), tell);
-        let first = begin.highest_checkpoint() + 1;
+        let notices = Notices::new(tell.is_some().then(|| label(&*workers, &job)), tell);
+        // A predecessor may have begun checkpoints that neither the pointer nor a worker knows of.
+        let stored = if matches!(begin, Begin::Fresh) { 0 } else { storage.last_checkpoint_id()? };
+        let first = begin.highest_checkpoint().max(stored) + 1;
         let now = clock.steady_ms();
         let regions = graph.regions();
         let start = Restarting { due: now, starved: false };
         let slots = graph.vertices.iter().map(|vertex| vertex.parallelism).max().unwrap_or(0);
-        Self {
+        Ok(Self {
             coordinator: CheckpointCoordinator::new(job.checkpointing.clone(), subtasks, first, now, config)
                 .staying(graph.stays),
             restarts: Restarts::new(job.restart.clone()),
             retained,
             kept,
             savepoint: None,
+            needs_full: false,
+            losses: 0,
+            restoring: BTreeSet::new(),
             looked: Timestamp::MIN,
             restarting: regions.iter().map(|region| (*region, Restarting { ..start })).collect(),
             slots: vec![None; slots],
@@ -252,7 +263,7 @@ impl Master {
             on_status,
             notices,
             clock,
-        }
+        })
     }
 
     pub(super) fn run(
@@ -261,11 +272,13 @@ impl Master {
         inbox: &mpsc::Receiver<MasterEvent>,
     ) -> Result<JobStatus, Error> {
         // What is logged from here on is the job's.
-        let _span = tracing::info_span!("master", job = self.config.lineage).entered();
+        let _span = tracing::info_span!("master", job = label(&*self.workers, &self.config)).entered();
         let notices = self.notices.clone();
         notices.enter();
         let stop = self.begin(begin).unwrap_or_else(|| self.serve(inbox));
+        let storage = self.storage.clone();
         let result = self.end(stop, inbox);
+        storage.release();
         notices.flush();
         result
     }
@@ -371,6 +384,12 @@ impl Master {
             }
             Report::Quiet(task, split) if self.is_current(task) => {
                 self.on_quiet(task, &split);
+                None
+            }
+            Report::Running(task) if self.is_current(task) => {
+                if self.restoring.remove(&(task.vertex, task.subtask)) {
+                    self.check_running();
+                }
                 None
             }
             // Of an attempt that was replaced.
@@ -526,12 +545,24 @@ impl Master {
         None
     }
 
+    /// The job is RUNNING once all regions are deployed and all tasks have restored their state.
+    fn check_running(&mut self) {
+        if self.restarting.is_empty() && self.restoring.is_empty() {
+            self.set_status(JobStatus::Running);
+        }
+    }
+
     fn set_status(&mut self, status: JobStatus) {
         let before = std::mem::replace(&mut lock(&self.observed).status, status);
         if before != status {
             (self.on_status)(status);
         }
     }
+}
+
+/// The name of a job in the log.
+fn label(workers: &dyn Workers, job: &JobConfig) -> String {
+    workers.job_id().unwrap_or_else(|| job.lineage.clone())
 }
 
 impl Drop for Master {

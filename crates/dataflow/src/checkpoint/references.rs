@@ -1,0 +1,75 @@
+//! Checks that the files a checkpoint refers to exist and are long enough, and measures them.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use streamkeeper_files::disk;
+
+use super::manifest::StateEntry;
+use super::storage::CheckpointStorage;
+use crate::error::Error;
+
+/// In S3, more files than this are checked with one listing instead of one request each.
+const MAX_HEAD_REQUESTS: usize = 4;
+
+/// The files that state entries refer to.
+#[derive(Debug)]
+pub(crate) enum References {
+    /// All are there. Their total size includes parts that the entries do not refer to.
+    Intact { bytes: u64 },
+    /// One is missing or truncated.
+    Broken(Error),
+}
+
+impl References {
+    /// The total size of the files.
+    ///
+    /// # Errors
+    /// When one is missing or truncated.
+    pub(crate) fn intact(self) -> Result<u64, Error> {
+        match self {
+            Self::Intact { bytes } => Ok(bytes),
+            Self::Broken(error) => Err(error),
+        }
+    }
+}
+
+impl CheckpointStorage {
+    /// Checks the files that `entries` refer to, without reading them.
+    ///
+    /// # Errors
+    /// When the storage fails. A missing file is [`References::Broken`].
+    pub(crate) fn references<'a>(
+        &self,
+        entries: impl IntoIterator<Item = &'a StateEntry>,
+    ) -> Result<References, Error> {
+        let mut ends: BTreeMap<&str, u64> = BTreeMap::new();
+        for entry in entries {
+            let end = ends.entry(&entry.object).or_default();
+            *end = (*end).max(entry.offset.saturating_add(entry.length));
+        }
+        let lineage = Path::new(&self.location);
+        let mut listed = BTreeMap::new();
+        if self.is_remote && ends.len() > MAX_HEAD_REQUESTS {
+            listed.extend(disk::all_below(lineage).map_err(|error| self.read_error("", error))?);
+        }
+        let mut bytes = 0;
+        for (object, end) in ends {
+            // Files of a savepoint are outside the listing.
+            let size = match listed.get(&lineage.join(object)) {
+                Some(about) => Some(about.length),
+                None => self.size(object)?,
+            };
+            let reason = match size {
+                Some(size) if size >= end => {
+                    bytes += size;
+                    continue;
+                }
+                Some(size) => format!("the file is truncated: it has {size} bytes, the manifest names {end}"),
+                None => "the file is missing, the manifest names it".into(),
+            };
+            return Ok(References::Broken(self.read_error(object, reason)));
+        }
+        Ok(References::Intact { bytes })
+    }
+}

@@ -1,0 +1,174 @@
+//! Decides whether a run without a cluster resumes a lineage or forks it, and takes the lineage over.
+//!
+//! Invariants: a lineage is resumed only from its newest checkpoint, and only when its owner's [lease](super::lease) is gone.
+//! The pointer names the new owner before that owner writes or deletes anything else.
+
+use std::time::{Duration, Instant};
+
+use object_store::{ObjectStoreExt, PutPayload};
+use streamkeeper_files::explain;
+
+use super::lease::{self, LOCK, Lease};
+use super::manifest::Manifest;
+use super::pointer::{POINTER, PointerFile};
+use super::storage::CheckpointStorage;
+use crate::element::CheckpointId;
+use crate::error::Error;
+
+/// How long to wait for the lock. A process that was just killed holds it until its memory is freed.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 3_000 });
+
+/// An owner in S3 that does not respond to a probe within this time counts as dead.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 5 });
+
+const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 100 });
+
+/// The checkpoint that a run is to resume from.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Resume {
+    Latest,
+    /// The user named it. With `keep` it is never deleted.
+    Named {
+        checkpoint: CheckpointId,
+        keep: bool,
+    },
+}
+
+/// The result of [`CheckpointStorage::take_over`].
+#[derive(Debug)]
+pub(crate) enum Takeover {
+    /// The storage owns the lineage now. The checkpoint is verified.
+    Owned(Box<Manifest>),
+    /// The lineage is unchanged, and the run has to fork for this reason.
+    Fork(String),
+}
+
+impl CheckpointStorage {
+    /// Becomes the owner of a run's lineage, unless the run has to fork. The former owner completes no further checkpoint.
+    ///
+    /// # Errors
+    /// When the checkpoint is missing or corrupt, or the pointer cannot be read or replaced.
+    pub(crate) fn take_over(&self, resume: Resume) -> Result<Takeover, Error> {
+        let failed = |reason: String| self.read_error(POINTER, reason);
+        let named = match resume {
+            Resume::Latest => None,
+            Resume::Named { checkpoint, .. } => Some(checkpoint),
+        };
+        let superseded = |file: &PointerFile| {
+            let latest = file.latest().filter(|latest| named.is_some_and(|named| named < *latest))?;
+            Some(Takeover::Fork(format!("its run has a newer checkpoint, {latest}")))
+        };
+        let seen = match self.read_pointer() {
+            Ok(seen) => seen.ok_or_else(|| failed("the file is missing".into()))?,
+            // A fork needs no pointer.
+            Err(reason) if named.is_some() => return Ok(Takeover::Fork(reason)),
+            Err(reason) => return Err(failed(reason)),
+        };
+        if let Some(fork) = superseded(&seen) {
+            return Ok(fork);
+        }
+        // A live owner may delete a named checkpoint at any moment, so its fork must not wait.
+        let timeout = if named.is_some() { Duration::ZERO } else { LOCK_TIMEOUT };
+        let alive = || Takeover::Fork("its run is still alive".into());
+        let Some(lease) = self.succeed_owner(&seen, timeout).map_err(failed)? else { return Ok(alive()) };
+        let former = seen.writer.clone();
+        // The owner may have completed another checkpoint just before it exited.
+        let mut file = self.read_pointer().map_err(failed)?.unwrap_or(seen);
+        if self.is_remote && file.writer != former {
+            // Another successor was faster.
+            return Ok(alive());
+        }
+        if let Some(fork) = superseded(&file) {
+            return Ok(fork);
+        }
+        let checkpoint = named.or(file.latest()).ok_or_else(|| failed("it names no checkpoint".into()))?;
+        let manifest = self.manifest(checkpoint)?;
+        self.verify(&manifest)?;
+
+        if file.latest() != Some(checkpoint) {
+            // The owner died between manifest and pointer. Sinks commit only what the pointer names.
+            file.pointer.retained.push(checkpoint);
+        }
+        if matches!(resume, Resume::Named { keep: true, .. }) && !file.pointer.kept.contains(&checkpoint) {
+            file.pointer.kept.push(checkpoint);
+        }
+        let needed: Vec<_> = file.pointer.retained.iter().chain(&file.pointer.kept).copied().collect();
+        let is_needed = |id: &CheckpointId| {
+            let directory = format!("chk-{id}/");
+            needed.contains(id) || manifest.states.iter().any(|entry| entry.object.starts_with(&directory))
+        };
+        let garbage: Vec<_> = self.checkpoint_ids()?.into_iter().filter(|id| !is_needed(id)).collect();
+        file.last_id = garbage.iter().copied().fold(file.last_id, CheckpointId::max);
+        self.become_owner(lease, file).map_err(failed)?;
+        self.delete_garbage(&garbage, &needed);
+        Ok(Takeover::Owned(Box::new(manifest)))
+    }
+
+    /// Whether a run without a cluster is using this lineage. In S3 the check may take a few seconds.
+    ///
+    /// # Errors
+    /// When the pointer cannot be read.
+    #[doc(hidden)]
+    pub fn has_live_owner(&self) -> Result<bool, Error> {
+        let failed = |reason: String| self.read_error(POINTER, reason);
+        let Some(seen) = self.read_pointer().map_err(failed)? else { return Ok(false) };
+        Ok(self.succeed_owner(&seen, Duration::ZERO).map_err(failed)?.is_none())
+    }
+
+    /// Acquires the lease for this storage. Returns `None` if another process holds the lock.
+    pub(super) fn try_lease(&self) -> Result<Option<Lease>, String> {
+        let probe = || self.path(&lease::probe_name(&self.ownership.writer));
+        let lease = match self.absolute(LOCK) {
+            Some(path) => Lease::lock(path),
+            None => Lease::respond(self.store.clone(), probe()).map(Some),
+        };
+        lease.map_err(|error| format!("cannot acquire the lease of {}: {error}", self.location))
+    }
+
+    /// Acquires the lease after the owner that wrote `seen`. Returns `None` if that owner is alive.
+    fn succeed_owner(&self, seen: &PointerFile, lock_timeout: Duration) -> Result<Option<Lease>, String> {
+        if self.is_remote && !lease::has_exited(&seen.process) && self.responds(seen)? {
+            return Ok(None);
+        }
+        let deadline = Instant::now() + lock_timeout;
+        loop {
+            let lease = self.try_lease()?;
+            if lease.is_some() || Instant::now() >= deadline {
+                return Ok(lease);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Probes an owner in S3. A new checkpoint counts as a response too, since earlier releases ignore probes.
+    fn responds(&self, seen: &PointerFile) -> Result<bool, String> {
+        let probe = self.path(&lease::probe_name(&seen.writer));
+        self.runtime.block_on(self.store.put(&probe, PutPayload::new())).map_err(|error| explain(&error))?;
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let responded = loop {
+            std::thread::sleep(POLL_INTERVAL);
+            let has_advanced = self.read_pointer()?.is_some_and(|now| now.version != seen.version);
+            let responded = has_advanced || self.version_of(&probe)?.is_none();
+            if responded || Instant::now() >= deadline {
+                break responded;
+            }
+        };
+        self.delete_object(&probe);
+        Ok(responded)
+    }
+
+    /// Deletes what the former owner was writing or deleting when it died, except for files of the `needed` checkpoints.
+    fn delete_garbage(&self, garbage: &[CheckpointId], needed: &[CheckpointId]) {
+        for checkpoint in garbage.iter().filter(|id| needed.iter().all(|needed| needed < id)) {
+            // The store does not list partially written files.
+            let Some(directory) = self.absolute(&format!("chk-{checkpoint}")) else { break };
+            if let Err(error) = std::fs::remove_dir_all(&directory) {
+                tracing::warn!("cannot delete the unfinished checkpoint {}: {error}", directory.display());
+            }
+        }
+        self.delete_but_for(garbage, needed.iter().copied(), false);
+    }
+}
+
+#[cfg(test)]
+mod tests;

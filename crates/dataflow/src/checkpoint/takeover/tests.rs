@@ -1,0 +1,149 @@
+use std::sync::Arc;
+
+use object_store::memory::InMemory;
+
+use super::*;
+use crate::checkpoint::manifest::VERSION;
+use crate::checkpoint::manifest::tests::manifest;
+use crate::checkpoint::storage::{CheckpointStore, Pointer};
+
+/// One lineage, which each storage opens as another process would.
+enum Backend {
+    Directory(tempfile::TempDir),
+    S3(Arc<InMemory>),
+}
+
+impl Backend {
+    fn all() -> [Self; 2] {
+        [Self::Directory(tempfile::tempdir().expect("temp dir")), Self::S3(Arc::default())]
+    }
+
+    fn open(&self) -> CheckpointStorage {
+        match self {
+            Self::Directory(root) => CheckpointStorage::directory(root.path(), "l").expect("writable"),
+            Self::S3(store) => {
+                let storage = CheckpointStorage::new(store.clone(), "s3://b/l".into(), "l", true);
+                let mut storage = storage.expect("a runtime");
+                storage.is_remote = true;
+                storage
+            }
+        }
+    }
+}
+
+fn write(storage: &CheckpointStorage, checkpoint: CheckpointId, job: &str) -> Result<u64, Error> {
+    storage.write_manifest(&Manifest { checkpoint, job: job.into(), ..manifest() })
+}
+
+fn pointer(retained: &[CheckpointId]) -> Pointer {
+    Pointer { v: VERSION, retained: retained.to_vec(), kept: Vec::new() }
+}
+
+/// An owner that has completed checkpoints 1 and 2, and written the manifest of 3.
+fn owner(backend: &Backend) -> CheckpointStorage {
+    let owner = backend.open();
+    for checkpoint in 1..=3 {
+        write(&owner, checkpoint, "old").expect("written");
+    }
+    owner.publish(&pointer(&[1, 2])).expect("the lineage is new");
+    owner
+}
+
+fn named(checkpoint: CheckpointId) -> Resume {
+    Resume::Named { checkpoint, keep: false }
+}
+
+fn outcome(storage: &CheckpointStorage, resume: Resume) -> Result<CheckpointId, String> {
+    match storage.take_over(resume).expect("readable") {
+        Takeover::Owned(manifest) => Ok(manifest.checkpoint),
+        Takeover::Fork(reason) => Err(reason),
+    }
+}
+
+#[test]
+fn a_live_owner_or_a_newer_checkpoint_means_a_fork() {
+    for backend in Backend::all() {
+        let owner = owner(&backend);
+        assert!(backend.open().has_live_owner().expect("readable"));
+        for (resume, reason) in [(Resume::Latest, "alive"), (named(2), "alive"), (named(1), "newer")] {
+            let forked = outcome(&backend.open(), resume);
+            assert!(forked.as_ref().is_err_and(|why| why.contains(reason)), "{resume:?}: {forked:?}");
+        }
+        owner.publish(&pointer(&[2, 3])).expect("it is still the owner");
+        owner.release();
+        assert!(outcome(&backend.open(), named(2)).is_err_and(|why| why.contains("newer")));
+        assert_eq!(owner.checkpoint_ids().expect("listed"), [1, 2, 3].into());
+    }
+}
+
+#[test]
+fn a_takeover_deletes_garbage_and_never_reuses_its_numbers() {
+    for backend in Backend::all() {
+        let owner = owner(&backend);
+        // It dies before it deletes checkpoint 1.
+        owner.publish(&pointer(&[2])).expect("it is the owner");
+        owner.release();
+        // The second successor follows one that died before its first checkpoint.
+        for _ in 0..2 {
+            let successor = backend.open();
+            assert_eq!(outcome(&successor, Resume::Latest), Ok(2));
+            assert_eq!(successor.checkpoint_ids().expect("listed"), [2].into());
+            assert_eq!(successor.last_checkpoint_id().expect("listed"), 3);
+        }
+    }
+}
+
+#[test]
+fn a_named_checkpoint_above_the_pointer_becomes_the_latest() {
+    let backend = Backend::Directory(tempfile::tempdir().expect("temp dir"));
+    owner(&backend).release();
+    let successor = backend.open();
+    assert_eq!(outcome(&successor, Resume::Named { checkpoint: 3, keep: true }), Ok(3));
+    assert_eq!(successor.load(), Ok(Some(Pointer { kept: vec![3], ..pointer(&[1, 2, 3]) })));
+}
+
+#[test]
+fn an_owner_that_lost_its_lease_is_fenced() {
+    for backend in Backend::all() {
+        let old = owner(&backend);
+        old.ownership.drop_lease();
+        let new = backend.open();
+        assert_eq!(outcome(&new, Resume::Latest), Ok(2));
+        write(&new, 4, "new").expect("it is the owner");
+        new.publish(&pointer(&[4])).expect("it is the owner");
+
+        let is_fenced = |error: String| error.contains("another process");
+        assert!(old.publish(&pointer(&[3])).is_err_and(is_fenced));
+        assert!(write(&old, 4, "old").is_err_and(|error| is_fenced(error.to_string())));
+        assert!(old.manifest(2).is_err_and(|error| is_fenced(error.to_string())));
+        old.delete_but_for(&[1], [2].into_iter(), true);
+        assert!(old.fenced().is_some() && new.fenced().is_none());
+        assert_eq!(
+            (new.manifest(4).expect("intact").job.as_str(), new.load()),
+            ("new", Ok(Some(pointer(&[4]))))
+        );
+        assert!(new.manifest(1).is_ok(), "a fenced owner deletes nothing");
+        assert_eq!(new.state_object(5, "w") != old.state_object(5, "w"), new.is_remote);
+    }
+}
+
+#[test]
+fn an_owner_recreates_its_pointer_and_lock_file() {
+    for backend in Backend::all() {
+        let owner = owner(&backend);
+        [POINTER, LOCK].into_iter().for_each(|name| owner.delete_object(&owner.path(name)));
+        write(&owner, 4, "old").expect("there is no other owner");
+        owner.publish(&pointer(&[4])).expect("there is no other owner");
+        assert!(backend.open().has_live_owner().expect("readable"));
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn only_a_process_of_this_host_is_known_to_have_exited() {
+    let this = lease::this_process();
+    let (scope, _) = this.rsplit_once('/').expect("/proc is mounted");
+    let exited =
+        [this.clone(), format!("{scope}/{}", u32::MAX), format!("other/{}", u32::MAX), String::new()];
+    assert_eq!(exited.map(|process| lease::has_exited(&process)), [false, true, false, false]);
+}

@@ -1,0 +1,262 @@
+//! A lineage has one owner, and every completed checkpoint restores.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use streamkeeper_dataflow::checkpoint::increment::Increments;
+use streamkeeper_dataflow::checkpoint::location::locate;
+use streamkeeper_dataflow::config::{Config, JobSettings};
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode};
+use streamkeeper_dataflow::job::trigger::{Reply, Trigger};
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch, open};
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::restart::RestartStrategy;
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::{Error, OperatorError, OperatorResult};
+
+use crate::exactly_once::{Committed, Numbers, Pairs, Setup, check, graph, wait};
+
+const MIB: usize = 1 << 20;
+
+/// A source that pauses so long between batches outlasts each test.
+const SLOW: Duration = Duration::from_millis(100);
+
+/// Checkpoints are taken only on request, and no failure is tolerated.
+fn settings(directory: &Path, num_retained: usize) -> JobSettings {
+    JobSettings {
+        checkpoint_directory: Some(directory.into()),
+        checkpoint_interval: None,
+        tolerable_failures: 0,
+        restart: RestartStrategy::None,
+        num_retained,
+        ..Config::default().job()
+    }
+}
+
+fn counting(committed: &Committed, pause: Duration) -> JobGraph {
+    let restart = RestartStrategy::None;
+    graph(&Setup { parallelism: (1, 2, 1), fuse: u64::MAX, panics: false, pause, restart }, committed)
+}
+
+fn run(graph: JobGraph, settings: &JobSettings, from: Option<&Path>) -> Result<JobHandle, Error> {
+    launch(graph, "numbers", settings, from, Arc::default())
+}
+
+fn checkpoint(job: &JobHandle) -> Result<CheckpointId, String> {
+    let (reply, replied) = mpsc::channel();
+    job.trigger(Trigger::Checkpoint, Reply::new(move |outcome| drop(reply.send(outcome))));
+    replied.recv().expect("each request gets a response")
+}
+
+fn cancel(job: JobHandle) {
+    job.cancel();
+    assert_eq!(job.wait().expect("no failure"), JobStatus::Canceled);
+}
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(directory).expect("readable").map(|entry| entry.expect("readable").path());
+    let mut files: Vec<_> =
+        paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
+    files.sort();
+    files
+}
+
+fn assert_restorable(path: &Path) {
+    let (storage, manifest) = open(path).expect("a checkpoint");
+    storage.verify(&manifest).expect("intact");
+}
+
+#[test]
+fn only_the_newest_checkpoint_of_an_ended_run_is_resumed_in_its_lineage() {
+    // Whether the first run is alive, what the second names in its lineage, and whether that forks.
+    let cases = [
+        (true, "chk-2", true),
+        (true, "chk-1", true),
+        (true, "", true),
+        (false, "chk-1", true),
+        (false, "chk-2", false),
+        (false, "", false),
+    ];
+    for (is_alive, name, forks) in cases {
+        let (first, second) =
+            (tempfile::tempdir().expect("temp dir"), tempfile::tempdir().expect("temp dir"));
+        let committed = Committed::default();
+        let job = run(counting(&committed, SLOW), &settings(first.path(), 2), None).expect("valid");
+        assert_eq!([checkpoint(&job), checkpoint(&job)], [Ok(1), Ok(2)]);
+        let lineage = job.checkpoints().expect("durable").to_owned();
+        let mut job = Some(job);
+        job.take_if(|_| !is_alive).into_iter().for_each(cancel);
+
+        let (before, from) = (files(&lineage), lineage.join(name));
+        let settings = settings(second.path(), 1);
+        let claiming = JobSettings { claim: true, ..settings.clone() };
+        if is_alive && !name.is_empty() {
+            let refused = run(counting(&committed, SLOW), &claiming, Some(&from)).map(drop);
+            assert!(refused.is_err_and(|error| error.to_string().contains("cannot be claimed")));
+        }
+        // A fork of the older checkpoint has a sink of its own, with what that checkpoint commits.
+        let sink = if name == "chk-1" { Committed::default() } else { committed.clone() };
+        let next = run(counting(&sink, Duration::ZERO), &settings, Some(&from)).expect("restorable");
+        assert_eq!(next.wait().expect("no failure"), JobStatus::Finished);
+        check(&sink);
+
+        let case = format!("alive: {is_alive}, from {name:?}");
+        assert_eq!((files(&lineage) == before, locate(second.path()).is_ok()), (forks, forks), "{case}");
+        if let Some(job) = job {
+            assert_eq!(checkpoint(&job), Ok(3), "{case}");
+            cancel(job);
+        }
+        assert_restorable(&lineage);
+    }
+}
+
+#[test]
+fn an_owner_that_was_replaced_fails_and_leaves_the_checkpoints_alone() {
+    let directory = tempfile::tempdir().expect("temp dir");
+    let (committed, settings) = (Committed::default(), settings(directory.path(), 1));
+    let tolerant = JobSettings { tolerable_failures: 1_000, ..settings.clone() };
+    let old = run(counting(&committed, SLOW), &tolerant, None).expect("valid");
+    assert_eq!(checkpoint(&old), Ok(1));
+    let lineage = old.checkpoints().expect("durable").to_owned();
+    // As when a file server drops the lock of a frozen client, which had begun checkpoint 7.
+    std::fs::remove_file(lineage.join("_lock")).expect("it is locked");
+    std::fs::create_dir(lineage.join("chk-7")).expect("writable");
+    let new = run(counting(&committed, Duration::ZERO), &settings, Some(&lineage)).expect("restorable");
+    assert_eq!(new.wait().expect("no failure"), JobStatus::Finished);
+    assert_eq!(locate(&lineage).expect("a checkpoint").checkpoint, 8);
+
+    let before = files(&lineage);
+    checkpoint(&old).expect_err("it is fenced");
+    assert!(old.wait().is_err_and(|error| error.to_string().contains("fenced")));
+    assert_eq!(files(&lineage), before);
+    check(&committed);
+}
+
+/// Has `bytes` of keyed state that never change. If it `is_incremental`, its deltas have one byte.
+#[derive(Default)]
+struct Ballast {
+    bytes: usize,
+    is_incremental: bool,
+    increments: Increments,
+    base: Option<CheckpointId>,
+}
+
+impl Operator<Pairs, Pairs> for Ballast {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        context.restored.keyed("ballast", "bytes")?.try_for_each(|frame| frame.map(drop))
+    }
+
+    fn on_batch(&mut self, _: usize, batch: Pairs, out: &mut dyn Output<Pairs>) -> OperatorResult<()> {
+        out.emit(batch)
+    }
+
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.base = Some(checkpoint).filter(|_| self.is_incremental);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let (mut bytes, mut history) = (self.bytes, None);
+        if let Some(base) = self.base.take() {
+            let base = self.increments.begin(checkpoint, base).since.map(|_| base);
+            bytes = if base.is_some() { 1 } else { bytes };
+            history = Some(self.increments.history(checkpoint, base, Vec::new()));
+        }
+        Ok(Some(Box::new(move |writer| {
+            writer.keyed("ballast", "bytes", 0, vec![0; bytes]);
+            history.into_iter().for_each(|history| writer.builds_on(history));
+            Ok(())
+        })))
+    }
+}
+
+/// A source, and after it these operators.
+fn chain_of<O: Operator<Pairs, Pairs> + 'static>(operators: Vec<fn() -> O>) -> JobGraph {
+    let mut graph = JobGraph::new(128);
+    let source = Arc::new(Numbers { pause: SLOW / 5, work: Arc::default() });
+    let mut from = graph.add_source("numbers", "numbers", 1, source, None, vec![]);
+    for (index, make) in operators.into_iter().enumerate() {
+        let uid = format!("operator-{index}");
+        let node =
+            OperatorNode::new(&uid, &uid, Arc::new(move || Box::new(make()) as Box<dyn Operator<_, _>>));
+        from = graph.add_operator(
+            1,
+            vec![Input { from, exchange: Exchange::Rebalance, index: 0 }],
+            node,
+            vec![],
+        );
+    }
+    graph
+}
+
+fn incremental() -> Ballast {
+    Ballast { bytes: MIB, is_incremental: true, ..Ballast::default() }
+}
+
+#[test]
+fn a_full_checkpoint_replaces_one_whose_files_are_lost() {
+    let damages: [fn(&Path) -> std::io::Result<()>; 4] = [
+        |lineage| std::fs::remove_dir_all(lineage.join("chk-1")),
+        |lineage| std::fs::remove_file(lineage.join("chk-2/state-0")),
+        |lineage| std::fs::write(lineage.join("chk-1/state-0"), "truncated"),
+        |lineage| std::fs::remove_dir_all(lineage),
+    ];
+    for damage in damages {
+        let directory = tempfile::tempdir().expect("temp dir");
+        let job = run(chain_of(vec![incremental]), &settings(directory.path(), 1), None).expect("valid");
+        assert_eq!([1, 2, 3].map(|_| checkpoint(&job)), [Ok(1), Ok(2), Ok(3)]);
+        let lineage = job.checkpoints().expect("durable").to_owned();
+        damage(&lineage).expect("checkpoint 3 refers to it");
+        assert_eq!(checkpoint(&job), Ok(5), "checkpoint 4 is aborted, and the request retried");
+        assert_restorable(&lineage);
+        assert_eq!(checkpoint(&job), Ok(6));
+        assert!(job.metrics().last_checkpoint_size.get() < 100_000, "it is incremental again");
+        assert_restorable(&lineage);
+        cancel(job);
+    }
+}
+
+#[test]
+fn deltas_do_not_pin_the_superseded_state_of_other_operators() {
+    let directory = tempfile::tempdir().expect("temp dir");
+    let graph = chain_of(vec![incremental, || Ballast { bytes: MIB, ..Ballast::default() }]);
+    let job = run(graph, &settings(directory.path(), 1), None).expect("valid");
+    for _ in 0..10 {
+        checkpoint(&job).expect("complete");
+        let size = |file: &PathBuf| file.metadata().expect("there").len();
+        let stored: u64 = files(directory.path()).iter().map(size).sum();
+        assert!(stored <= 3 * 2 * MIB as u64, "{stored} bytes for 2 MiB of state");
+    }
+    cancel(job);
+}
+
+struct Unrestorable;
+
+impl Operator<Pairs, Pairs> for Unrestorable {
+    fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
+        std::thread::sleep(Duration::from_millis(20));
+        Err(OperatorError::recoverable("the state cannot be read"))
+    }
+
+    fn on_batch(&mut self, _: usize, _: Pairs, _: &mut dyn Output<Pairs>) -> OperatorResult<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_job_that_cannot_restore_is_never_running() {
+    let directory = tempfile::tempdir().expect("temp dir");
+    let restart = RestartStrategy::FixedDelay { attempts: 3, delay_ms: 1 };
+    let settings = JobSettings { restart, ..settings(directory.path(), 1) };
+    let job = run(chain_of(vec![incremental]), &settings, None).expect("valid");
+    checkpoint(&job).expect("complete");
+    cancel(job);
+    let job = run(chain_of(vec![|| Unrestorable]), &settings, Some(directory.path())).expect("it fits");
+    while !job.is_done() {
+        assert_ne!(job.status(), JobStatus::Running);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let (ended, restarts) = wait(job);
+    assert_eq!((ended.is_err(), restarts), (true, 3));
+}
