@@ -8,7 +8,7 @@
 //! - [`jobmanager`], [`taskmanager`]: the two kinds of processes; any number of either may be in one
 //! - [`alerts`]: what is wrong, told to people
 //! - [`config`]: configuration keys of the cluster
-//! - [`gc`]: what killed leaders have left of checkpoints
+//! - [`gc`]: what killed leaders have left of checkpoints; `lineage_owner`: which job a checkpoint directory belongs to
 //! - [`journal`]: what has happened, and why; [`logs`]: the files that a process writes to be read later
 //! - [`access`]: who may use the REST API, and what he did
 //! - [`documents`]: changes of configuration documents
@@ -30,6 +30,7 @@ mod job_id;
 pub mod jobmanager;
 pub mod journal;
 mod key;
+mod lineage_owner;
 mod lock;
 pub mod logs;
 mod misfit;

@@ -80,6 +80,8 @@ MUTATIONS = [
     ("a checkpoint that a job may need can be claimed", "jobmanager/handle.rs", "if settings.claim { check_claim(&store, path) }", "if settings.claim && false { check_claim(&store, path) }"),
     ("what hangs for a job holds up others", "jobmanager/io_executor.rs", "queues.threads >= MAX_THREADS", "queues.threads >= MAX_THREADS.min(1)"),
     ("a cancelled job leaves its checkpoints behind", "jobmanager/job_master/end.rs", "JobState::Canceled => retention == Retention::RetainOnCancellation", "JobState::Canceled => retention != Retention::DeleteOnCancellation"),
+    ("gc deletes another cluster's checkpoints", "gc/claims.rs", "if is_owner {", "if is_owner || result.is_some() {"),
+    ("a job takes another cluster's lineage", "lineage_owner.rs", "Ok(found?.as_ref() == Some(self))", "Ok(found?.is_some())"),
 ]
 
 main("crates/cluster/src", MUTATIONS, ["-p", "streamkeeper-cluster", "--lib", "--test", "it"], STREAMKEEPER_SEEDS="1000")

@@ -1,7 +1,10 @@
 //! What is wrong with a job's checkpoints, and where their time goes. Pure.
 
+use streamkeeper_dataflow::checkpoint::increment::FILES_LOST;
+
+use super::core::Cause;
 use super::observe::{Seen, called};
-use super::rules::{NO_CHECKPOINT, SLOW_CHECKPOINT};
+use super::rules::{CHECKPOINT_FILES_LOST, NO_CHECKPOINT, SLOW_CHECKPOINT};
 use super::settings::Settings;
 use crate::jobmanager::view::{CheckpointView, JobView, Outcome};
 
@@ -47,6 +50,16 @@ pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> 
         seen.push((&NO_CHECKPOINT, None));
     }
     seen
+}
+
+/// A recent notice of the job that files of its checkpoints are missing.
+pub(super) fn files_lost(job: &JobView, settings: &Settings, now: i64) -> Option<Cause> {
+    let notices = job.notices.iter().filter(|notice| notice.text.starts_with(FILES_LOST));
+    let last = notices.max_by_key(|notice| notice.last_ms)?;
+    (now - last.last_ms < settings.time_ms(&CHECKPOINT_FILES_LOST)).then(|| {
+        let text = Some(format!("{}: {}", called(job), last.sentence()));
+        Cause { happened: Some(last.last_ms), ..Cause::new(&CHECKPOINT_FILES_LOST, &*job.id, text) }
+    })
 }
 
 /// Checkpoints that take much longer than their interval: the one that is being taken, or else the last one.
@@ -110,11 +123,27 @@ mod tests {
 
     use streamkeeper_dataflow::config::Config;
     use streamkeeper_dataflow::element::BarrierKind;
+    use streamkeeper_dataflow::notice::{Kind, Notice};
     use streamkeeper_dataflow::task::Passage;
 
     use super::*;
     use crate::jobmanager::view::lag::tests::job_of;
     use crate::jobmanager::view::{CheckpointHistory, Checkpointing, Handed};
+
+    #[test]
+    fn lost_files_raise_an_alert_for_an_hour() {
+        let fires = |text: &str, now| {
+            let mut job = job_of(&[]);
+            let notice = Notice { source: 1, kind: Kind::Warning, text: text.into(), times: 1, rows: 0 };
+            Arc::make_mut(&mut job.notices).add(&notice, 0);
+            files_lost(&job, &Settings::default(), now).is_some()
+        };
+        let lost = format!("{FILES_LOST} in /c");
+        assert_eq!(
+            [fires(&lost, 1), fires(&lost, 3_600_000), fires("another warning", 1)],
+            [true, false, false]
+        );
+    }
 
     #[test]
     fn a_slow_checkpoint_says_where_its_time_goes() {

@@ -131,6 +131,7 @@ impl Memory {
         causes.extend(jobs.iter().filter_map(|job| lost(job, settings, now)));
         causes.extend(live.values().filter_map(|job| deadlocked(job, settings, now)));
         for job in live.into_values() {
+            causes.extend(checkpoints::files_lost(job, settings, now));
             let known = self.0.entry(job.id.clone()).or_insert_with(|| OfJob {
                 since: now,
                 event_time: None,

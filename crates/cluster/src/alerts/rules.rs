@@ -148,6 +148,18 @@ pub const SLOW_CHECKPOINT: Rule = Rule {
     ],
 };
 
+/// Files of a job's checkpoints are missing.
+pub const CHECKPOINT_FILES_LOST: Rule = Rule {
+    name: "checkpoint-files-lost",
+    severity: Severity::Error,
+    when: "a file that a job's checkpoints refer to was missing or truncated",
+    threshold: None,
+    time: Time::Within(60 * MINUTE),
+    means: "the job writes a full checkpoint at once; earlier checkpoints may not restore, so a failure before that would have lost its state",
+    change: "find what deletes files in the checkpoint directory, such as a cleanup script or an S3 lifecycle rule; the JobManager's log names the file",
+    follows: &[],
+};
+
 /// Event time stands still.
 pub const EVENT_TIME: Rule = Rule {
     name: "event-time",
@@ -427,6 +439,7 @@ pub const RULES: [Rule; 26] = [
     JOB_RESTARTS,
     NO_CHECKPOINT,
     SLOW_CHECKPOINT,
+    CHECKPOINT_FILES_LOST,
     EVENT_TIME,
     TASK_HANGS,
     DEADLOCK,

@@ -90,11 +90,21 @@ impl Need {
     }
 }
 
-/// What all jobs need. Several may share a lineage: one that goes on where another has ended.
-pub(super) fn of(jobs: &JobsView) -> BTreeMap<Place, Claim> {
+/// What all jobs need. Several may share a lineage: one that goes on where another has ended. An ended job counts only if its
+/// lineage still `belongs_to` its id and submission time.
+pub(super) fn of(
+    jobs: &JobsView,
+    mut belongs_to: impl FnMut(&Place, &str, u64) -> bool,
+) -> BTreeMap<Place, Claim> {
     let mut claims = BTreeMap::new();
     for (id, job) in jobs.jobs() {
-        claim(id, job, &mut claims);
+        let result = job.result.as_ref().map(|result| &result.value);
+        let is_owner = result.is_none_or(|result| {
+            place_of(&result.checkpoint).is_some_and(|place| belongs_to(&place, id, result.submitted_ms))
+        });
+        if is_owner {
+            claim(id, job, &mut claims);
+        }
     }
     claims
 }
@@ -114,16 +124,10 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<Place, Claim>) {
         claim.untouchable = claim.untouchable.take().or(untouchable.map(str::to_owned));
     };
     let live = job.result.is_none();
-    if let Some(pointer) = pointer.filter(|pointer| !pointer.lineage.is_empty()) {
-        let place = Place { directory: directory(&pointer.directory), lineage: pointer.lineage.clone() };
+    if let Some((pointer, place)) = pointer.zip(pointer.and_then(place_of)) {
         add(place, &needed(pointer), pointer.latest().filter(|_| live), None);
     }
     if !live {
-        let never_ran = job.result.as_ref().is_some_and(|result| result.value.started_ms == 0);
-        if never_ran && pointer.is_none_or(|pointer| pointer.lineage.is_empty()) {
-            // It may have imported a checkpoint to begin with, into whatever directory.
-            add(Place { directory: PathBuf::new(), lineage: id.to_owned() }, &[], None, None);
-        }
         return;
     }
     // A job without a complete checkpoint may need whatever is there; so may one of which something cannot be read.
@@ -160,6 +164,12 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<Place, Claim>) {
         let place = Place { directory: location.directory, lineage: location.lineage };
         add(place, &[location.checkpoint], None, why);
     }
+}
+
+/// The lineage that a pointer names, if any.
+fn place_of(pointer: &CheckpointPointer) -> Option<Place> {
+    let place = || Place { directory: directory(&pointer.directory), lineage: pointer.lineage.clone() };
+    (!pointer.lineage.is_empty()).then(place)
 }
 
 /// Those that count, and those that are kept for lost rows.

@@ -6,6 +6,7 @@
 //!
 //! - `files`: what is in the directories, and its removal
 //! - `claims`: what the jobs need, by their documents
+//! - `owners`: which lineages of ended jobs another cluster has claimed since
 //! - `decide`: which checkpoints are orphans (pure)
 //! - `restorable`: what new jobs can begin with
 //! - `sweep`: the leader does it by itself
@@ -13,6 +14,7 @@
 mod claims;
 mod decide;
 mod files;
+mod owners;
 mod restorable;
 mod sweep;
 
@@ -53,7 +55,9 @@ pub struct GcOptions {
 pub fn needs(cluster: &Cluster) -> Result<Vec<Need>> {
     block_on(cluster.sync())?;
     let jobs = block_on(JobStore::new(cluster.clone()).list())?;
-    Ok(claims::of(&jobs).into_iter().map(Need::from).collect())
+    let mut owners = owners::Owners::default();
+    let claims = claims::of(&jobs, |place, job, submitted_ms| owners.belongs_to(place, job, submitted_ms));
+    Ok(claims.into_iter().map(Need::from).collect())
 }
 
 /// Finds what is left of checkpoints that no job needs, and that of unknown runs. Changes nothing.

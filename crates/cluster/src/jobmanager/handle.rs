@@ -12,6 +12,7 @@ use streamkeeper_coordination::{Cluster, Error as CoordinationError};
 use streamkeeper_dataflow::checkpoint::inherit::Fit;
 use streamkeeper_dataflow::checkpoint::location::{Found, find};
 use streamkeeper_dataflow::checkpoint::savepoint;
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::job::{check_next_version, check_restorable_from, fit_next_version};
@@ -28,7 +29,8 @@ use super::view::{ClusterView, JobView};
 use crate::error::{Error, Result};
 use crate::job_id::JobId;
 use crate::journal::Journal;
-use crate::planner::{Planned, Planner};
+use crate::lineage_owner::LineageOwner;
+use crate::planner::{CheckpointPlace, Planned, Planner};
 use crate::rpc::message::{LogReply, LogRequest};
 use crate::sealed;
 use crate::tables::Marker;
@@ -399,15 +401,39 @@ impl JobManagerHandle {
 /// Whether what `path` names may be claimed: a checkpoint not while the job that it is of may need it.
 fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String> {
     let Ok(Found::Checkpoint(at)) = find(path) else { return Ok(()) };
-    // Those of a cluster's jobs are named after them.
-    let Ok(owner) = at.lineage.parse::<JobId>() else { return Ok(()) };
-    match block_on(store.get(&owner.to_string())) {
-        Ok(job) if job.result.is_none() => Err(format!(
-            "checkpoint {} cannot be claimed: job {owner} has not ended, and may need it; start without --claim \
+    let in_use = |by: &str| {
+        Err(format!(
+            "checkpoint {} cannot be claimed: {by} has not ended, and may need it; start without --claim \
              (execution.state-recovery.claim-mode), which leaves it alone",
             path.display()
-        )),
-        Ok(_) | Err(streamkeeper_coordination::Error::NoJob { .. }) => Ok(()),
-        Err(error) => Err(error.to_string()),
+        ))
+    };
+    if at.is_of_a_run() {
+        let is_alive =
+            CheckpointStorage::directory(&at.directory, &at.lineage).and_then(|run| run.has_live_owner());
+        return if is_alive.map_err(|error| error.to_string())? { in_use("its run") } else { Ok(()) };
+    }
+    let place = CheckpointPlace { directory: at.directory, lineage: at.lineage };
+    let owner = LineageOwner::read(&place)
+        .map_err(|error| format!("cannot read the owner of {}: {error}", path.display()))?;
+    // Earlier releases wrote no owner file, and named each lineage after its job.
+    let Ok(id) = owner.as_ref().map_or(&place.lineage, |owner| &owner.job).parse::<JobId>() else {
+        return Ok(());
+    };
+    let result = match block_on(store.get(&id.to_string())) {
+        Ok(job) if job.result.is_none() => return in_use(&format!("job {id}")),
+        Ok(job) => job.result.map(|result| result.value),
+        Err(CoordinationError::NoJob { .. }) => None,
+        Err(error) => return Err(error.to_string()),
+    };
+    // The owner file is updated after the result is written.
+    let has_result = |owner: &LineageOwner| {
+        result.as_ref().is_some_and(|result| result.submitted_ms == owner.submitted_ms)
+    };
+    match owner {
+        Some(owner) if !owner.has_ended && !has_result(&owner) => {
+            in_use(&format!("job {id} of the cluster at {}", owner.cluster))
+        }
+        _ => Ok(()),
     }
 }

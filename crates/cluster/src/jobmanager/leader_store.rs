@@ -26,6 +26,11 @@ pub(crate) trait LeaderStore: Send + Sync {
     /// The epoch.
     fn epoch(&self) -> u64;
 
+    /// The cluster's address in ZooKeeper: the servers, and its path there.
+    fn cluster_address(&self) -> String {
+        String::new()
+    }
+
     /// The documents of a job as they are now.
     fn read(&self, job: &str) -> Result<Job, StoreError>;
 
@@ -45,6 +50,10 @@ pub(crate) trait LeaderStore: Send + Sync {
 impl LeaderStore for Leadership {
     fn epoch(&self) -> u64 {
         self.epoch()
+    }
+
+    fn cluster_address(&self) -> String {
+        format!("{}{}", self.cluster().zookeeper().options().quorum, self.cluster().layout().base())
     }
 
     fn read(&self, job: &str) -> Result<Job, StoreError> {

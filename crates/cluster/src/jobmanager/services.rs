@@ -1,5 +1,6 @@
 //! What a leader has of its process: threads, and where checkpoints are. A simulation has another one in its place.
 
+use std::io;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::Error;
@@ -9,6 +10,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, MasterSetup, start_master};
 
 use super::io_executor::IoExecutor;
+use crate::lineage_owner::LineageOwner;
 use crate::planner::CheckpointPlace;
 
 /// The process of a leader.
@@ -21,6 +23,16 @@ pub(crate) trait Services: Send + Sync {
 
     /// Whether there is a complete checkpoint.
     fn has(&self, place: &CheckpointPlace, checkpoint: CheckpointId) -> bool;
+
+    /// As [`LineageOwner::claim_new`].
+    fn claim_new(&self, place: &CheckpointPlace, owner: &LineageOwner) -> io::Result<bool>;
+
+    /// As [`LineageOwner::claim_existing`].
+    fn claim_existing(
+        &self,
+        place: &CheckpointPlace,
+        owner: &LineageOwner,
+    ) -> io::Result<Option<LineageOwner>>;
 
     /// Starts a job's master.
     fn start_master(&self, setup: MasterSetup) -> std::result::Result<JobHandle, Error>;
@@ -41,6 +53,18 @@ impl Services for Threads {
     fn has(&self, place: &CheckpointPlace, checkpoint: CheckpointId) -> bool {
         let directory = place.directory.clone();
         Location { directory, lineage: place.lineage.clone(), checkpoint }.is_complete()
+    }
+
+    fn claim_new(&self, place: &CheckpointPlace, owner: &LineageOwner) -> io::Result<bool> {
+        owner.claim_new(place)
+    }
+
+    fn claim_existing(
+        &self,
+        place: &CheckpointPlace,
+        owner: &LineageOwner,
+    ) -> io::Result<Option<LineageOwner>> {
+        owner.claim_existing(place)
     }
 
     fn start_master(&self, setup: MasterSetup) -> std::result::Result<JobHandle, Error> {

@@ -79,8 +79,8 @@ fn a_cluster_of_a_released_version_goes_on_elsewhere() {
             job["jid"].as_str().expect("an id").to_owned()
         };
         let retained = at.join("data/checkpoints").join(id("retained"));
-        let checkpoint =
-            std::fs::read_dir(retained).expect("retained").next().expect("one").expect("readable");
+        let mut entries = std::fs::read_dir(retained).expect("retained").flatten();
+        let checkpoint = entries.find(|entry| entry.path().is_dir()).expect("one");
         for job in ["groups", "joins", "retained", "topn", "windows"] {
             let from = match job {
                 "retained" => checkpoint.path(),

@@ -36,7 +36,7 @@ use self::known_documents::{KnownDocuments, Seen};
 use self::messages::{MasterCommand, MasterId};
 use self::phase::{Phase, Reconciling, Reported, Starting};
 use self::rescale::{Rescale, RescaleStep};
-use self::start::Started;
+use self::start::{Started, has_live_tasks};
 use self::upgrade::Upgrade;
 use super::documents::RecoveredJob;
 use crate::lock::lock;
@@ -66,6 +66,8 @@ pub(crate) struct ManagedJob {
     pub(crate) client_ms: Option<u64>,
     /// The journal tells how this leader came to have it.
     pub(crate) is_recorded: bool,
+    /// No task of it was alive when its master was last started, and no master has reported since that all run.
+    is_down: bool,
 }
 
 impl ManagedJob {
@@ -86,6 +88,7 @@ impl ManagedJob {
             upgrade: Upgrade::default(),
             client_ms: None,
             is_recorded: false,
+            is_down: false,
         }
     }
 
@@ -122,6 +125,7 @@ impl ManagedJob {
             Phase::Reconciling(waiting) => {
                 let Reconciling { recovered, reported, .. } = *waiting;
                 let Reported { inventories, undelivered } = reported;
+                self.is_down = !has_live_tasks(&inventories);
                 self.phase = Phase::Starting(Starting { undelivered, ..Starting::default() });
                 Some((recovered, inventories))
             }
@@ -160,6 +164,7 @@ impl ManagedJob {
     /// Its master says where the job stands.
     pub(crate) fn on_status(&mut self, status: JobStatus) {
         self.status = status;
+        self.is_down &= status != JobStatus::Running;
         if let Some(master) = self.phase.master_mut() {
             master.all_tasks_run = status == JobStatus::Running;
         }
@@ -236,7 +241,22 @@ impl ManagedJob {
             (_, _) if self.cancelled => JobState::Cancelling,
             (Phase::Running(master), JobStatus::Running) if master.all_tasks_run => JobState::Running,
             (Phase::Running(_), JobStatus::Restarting) => JobState::Restarting,
-            _ => lock(&self.documents.status).state,
+            _ => self.documented_state(),
+        }
+    }
+
+    /// The state in its documents. These say RUNNING from the placement on, also while tasks restore their state or fail to.
+    fn documented_state(&self) -> JobState {
+        let documented = lock(&self.documents.status);
+        let runs = |state| matches!(state, "RUNNING" | "FINISHED");
+        let is_down = || self.is_down || !self.graph.executions.values().all(|task| runs(task.state()));
+        match self.status {
+            _ if documented.state != JobState::Running => documented.state,
+            JobStatus::Restarting => JobState::Restarting,
+            _ if self.backoff.is_some() && is_down() => JobState::Restarting,
+            JobStatus::Created if is_down() && documented.restarts == 0 => JobState::Initializing,
+            JobStatus::Created if is_down() => JobState::Restarting,
+            _ => JobState::Running,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::executor::order::{Inventory, WorkerId};
+use streamkeeper_dataflow::executor::order::{Inventory, TaskState, WorkerId};
 
 use super::known_documents::SpecInForce;
 use super::messages::MasterId;
@@ -44,4 +44,10 @@ pub(crate) struct Started {
     pub(crate) is_query: bool,
     /// It is on trial: it has completed no checkpoint after this one.
     pub(crate) trial: Option<Option<CheckpointId>>,
+}
+
+/// Whether any TaskManager has reported a task of the job that has not exited.
+pub(crate) fn has_live_tasks(inventories: &BTreeMap<WorkerId, Inventory>) -> bool {
+    let mut tasks = inventories.values().flat_map(|inventory| &inventory.tasks);
+    tasks.any(|task| !matches!(task.state, TaskState::Exited(_)))
 }

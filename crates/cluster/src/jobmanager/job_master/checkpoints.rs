@@ -2,23 +2,38 @@
 //!
 //! A data directory can be moved, and copied; the documents in it name checkpoints by the path that they had. Invariant: a cluster whose own
 //! checkpoint directory holds what a job needs neither writes nor deletes anything elsewhere for it, where the original may be in use.
+//!
+//! A job [claims](crate::lineage_owner) its lineage before it writes there. The lineage is the job's id, unless another cluster's job
+//! has that one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use streamkeeper_dataflow::Error as RuntimeError;
 use streamkeeper_dataflow::checkpoint::import::import;
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::config::JobSettings;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::graph::JobGraph;
-use streamkeeper_dataflow::job::check_adoptable_from;
+use streamkeeper_dataflow::job::{check_adoptable_from, check_state_files};
 
 use super::Context;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
 use crate::jobmanager::job::backoff::StartError;
 use crate::jobmanager::services::Services;
+use crate::journal::{Kind, Note};
+use crate::lineage_owner::LineageOwner;
 use crate::planner::CheckpointPlace;
+
+/// What the TaskManagers have of a job that is started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tasks {
+    None,
+    /// All have exited.
+    Exited,
+    Running,
+}
 
 /// The checkpoints of a job that is started.
 pub(super) struct Checkpoints {
@@ -29,32 +44,100 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Opens them. The latest is there, and fits the graph.
+    /// Opens them. The latest is there, and fits the graph. If `tasks` do not run, its state is there too.
     pub(super) fn of(
         context: &Context,
         job: JobId,
         recovered: &RecoveredJob,
         graph: &JobGraph,
         settings: &JobSettings,
-        has_tasks: bool,
+        tasks: Tasks,
     ) -> Result<Self, StartError> {
-        let (place, restored) = match &recovered.details {
-            Some(known) => {
-                let directory = match recovered.latest().is_some() || has_tasks {
-                    true => known.directory.clone(),
-                    // It may have another one since: nothing is in the old one.
-                    false => directory(context, settings)?,
-                };
-                (CheckpointPlace { directory, lineage: known.lineage.clone() }, known.restored)
+        let owner = context.owner(job, recovered.spec.submitted_ms);
+        let configured = || directory(context, settings);
+        let checkpoints = match &recovered.details {
+            None => {
+                let mut new = Self::claim(context, &owner, configured()?, &owner.job)?;
+                if let Some(path) = &settings.recovery_path {
+                    new.restored = Some(import(&new.storage, &new.place.lineage, path, settings.claim)?);
+                }
+                new
             }
-            None => first_place(context, job, settings)?,
+            // Nothing is in the old directory.
+            Some(known)
+                if recovered.latest().is_none()
+                    && tasks == Tasks::None
+                    && configured()? != known.directory =>
+            {
+                Self::claim(context, &owner, configured()?, &known.lineage)?
+            }
+            Some(known) => {
+                let place =
+                    CheckpointPlace { directory: known.directory.clone(), lineage: known.lineage.clone() };
+                let storage = context.services.storage(&place)?;
+                check_owner(context, &owner, &place)?;
+                Self { place, storage, restored: known.restored }
+            }
         };
-        let storage = context.services.storage(&place)?;
-        if let Some(checkpoint) = recovered.completed().or(restored) {
-            let allow = settings.allow_non_restored_state;
-            check_adoptable_from(graph, &storage, checkpoint, allow).map_err(|e| e.to_string())?;
+        if let Some(checkpoint) = recovered.completed().or(checkpoints.restored) {
+            let (storage, allow) = (&checkpoints.storage, settings.allow_non_restored_state);
+            check_adoptable_from(graph, storage, checkpoint, allow).map_err(|e| e.to_string())?;
+            // Tasks that run have their state, and their next checkpoint replaces lost files.
+            if tasks != Tasks::Running {
+                check_state_files(graph, storage, checkpoint).map_err(|e| e.to_string())?;
+            }
         }
-        Ok(Self { place, storage, restored })
+        Ok(checkpoints)
+    }
+
+    /// Claims an unused lineage in `directory`: the `preferred` one if it is free.
+    fn claim(
+        context: &Context,
+        owner: &LineageOwner,
+        directory: PathBuf,
+        preferred: &str,
+    ) -> Result<Self, StartError> {
+        let taken = directory.join(preferred);
+        for lineage in [preferred.to_owned(), owner.alternative_lineage()] {
+            let location = directory.join(&lineage).display().to_string();
+            let place = CheckpointPlace { directory: directory.clone(), lineage };
+            let storage = context.services.storage(&place)?;
+            let failed = |reason| RuntimeError::CheckpointDirectory { location: location.clone(), reason };
+            if !context.services.claim_new(&place, owner).map_err(failed)? {
+                continue;
+            }
+            if place.lineage != preferred {
+                let reason = format!(
+                    "{} belongs to another job with the same id, so this job's checkpoints are in {location}",
+                    taken.display()
+                );
+                context.record(Note::new(Kind::JobWarning).job(&owner.job).actor("leader").reason(reason));
+            }
+            return Ok(Self { place, storage, restored: None });
+        }
+        Err(StartError::Fatal(format!(
+            "checkpoint directory {} belongs to another job with the same id; submit the job with another id",
+            taken.display()
+        )))
+    }
+}
+
+/// Makes sure that no other job has claimed the lineage that a job's documents name.
+fn check_owner(context: &Context, owner: &LineageOwner, place: &CheckpointPlace) -> Result<(), StartError> {
+    let location = place.directory.join(&place.lineage);
+    match context.services.claim_existing(place, owner) {
+        Ok(None) => Ok(()),
+        Ok(Some(other)) => Err(StartError::Recoverable(format!(
+            "checkpoint directory {} belongs to another job with the same id, of the cluster at {}; put this job's checkpoints back \
+             there, or cancel it and submit it with another id",
+            location.display(),
+            other.cluster
+        ))),
+        // The job has been using the lineage, and must not stop for a full disk or a corrupt owner file.
+        Err(error) => {
+            tracing::warn!("cannot verify the owner of {}: {error}", location.display());
+            Ok(())
+        }
     }
 }
 
@@ -85,19 +168,6 @@ fn directory(context: &Context, settings: &JobSettings) -> Result<PathBuf, Strin
     streamkeeper_files::path::absolute(directory).map_err(|e| format!("{}: {e}", directory.display()))
 }
 
-/// Where the checkpoints of a job will be that was never placed, and which it begins with. Its lineage is its own, whatever it begins with.
-fn first_place(
-    context: &Context,
-    job: JobId,
-    settings: &JobSettings,
-) -> Result<(CheckpointPlace, Option<CheckpointId>), StartError> {
-    let place = CheckpointPlace { directory: directory(context, settings)?, lineage: job.to_string() };
-    let Some(path) = &settings.recovery_path else { return Ok((place, None)) };
-    let begun = CheckpointStorage::directory(&place.directory, &place.lineage)
-        .and_then(|storage| import(&storage, &place.lineage, path, settings.claim));
-    Ok((place, Some(begun?)))
-}
-
 /// Where a checkpoint of a job without tasks is, of which the documents say that it is at `said`; `own` is the cluster's directory.
 pub(super) fn current(
     services: &dyn Services,
@@ -106,7 +176,11 @@ pub(super) fn current(
     checkpoint: CheckpointId,
 ) -> CheckpointPlace {
     let here = CheckpointPlace { directory: own.to_path_buf(), lineage: said.lineage.clone() };
-    if here != said && services.has(&here, checkpoint) { here } else { said }
+    let is_another_jobs = || match (LineageOwner::read(&here), LineageOwner::read(&said)) {
+        (Ok(Some(theirs)), Ok(Some(ours))) => !theirs.is(&ours.job, ours.submitted_ms),
+        _ => false,
+    };
+    if here != said && services.has(&here, checkpoint) && !is_another_jobs() { here } else { said }
 }
 
 /// Makes sure that a job can go on from a checkpoint.
@@ -160,5 +234,11 @@ mod tests {
             "a copy leaves the original alone"
         );
         assert_eq!(current(&Threads, &own, said.clone(), 7), said, "an old copy");
+        for (name, submitted_ms) in [("old", 1), ("new", 2)] {
+            LineageOwner::new("l", submitted_ms, String::new())
+                .claim_existing(&place(name))
+                .expect("writable");
+        }
+        assert_eq!(current(&Threads, &own, said.clone(), 6), said, "another job with the same id");
     }
 }

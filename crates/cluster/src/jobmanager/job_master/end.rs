@@ -2,13 +2,14 @@
 //!
 //! Invariant: checkpoints are deleted only after a result that does not name them is known to be written, and those never from which lost rows
 //! can be had again. Savepoints are the user's, and
-//! stay; so does one that the job had claimed, unless a checkpoint of its own has replaced it.
+//! stay; so does one that the job had claimed, unless a checkpoint of its own has replaced it. Nothing is deleted in a lineage that
+//! another job owns.
 
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobState};
 use streamkeeper_coordination::layout::JobPart;
 use streamkeeper_dataflow::Error as RuntimeError;
-use streamkeeper_dataflow::config::Retention;
+use streamkeeper_dataflow::config::{JobSettings, Retention};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus};
 
@@ -20,6 +21,7 @@ use crate::jobmanager::job::phase::Termination;
 use crate::jobmanager::leader_store::StoreError;
 use crate::jobmanager::view::Checkpointing;
 use crate::journal::{Kind, Note};
+use crate::lineage_owner::{self, LineageOwner};
 use crate::lock::lock;
 use crate::planner::{CheckpointPlace, QUERY, is_query};
 use crate::time::now_ms;
@@ -50,24 +52,24 @@ pub(crate) fn outcome(
 
 /// Writes a job's result, says so, and then deletes the checkpoints that are not to outlive it.
 pub(crate) fn end(context: &Context, termination: Termination, status: &SharedStatus) {
-    let (event, superfluous) = match write_result(context, &termination, status) {
-        Ok(superfluous) => (Event::Ended(termination.job), superfluous),
+    let (event, left) = match write_result(context, &termination, status) {
+        Ok(left) => (Event::Ended(termination.job), left),
         // Whoever leads now ends it.
         Err(StoreError::Deposed) => return,
         Err(StoreError::Refused(error)) => (Event::NotEnded(Box::new(termination), error.to_string()), None),
     };
     context.tell(event);
-    if let Some(left) = superfluous {
-        left.delete(context);
+    if let Some((left, is_retained)) = left {
+        left.clean_up(context, is_retained);
     }
 }
 
-/// Gives the checkpoints that nobody needs any more.
+/// Returns the job's checkpoints, and whether they are retained.
 fn write_result(
     context: &Context,
     termination: &Termination,
     status: &SharedStatus,
-) -> Result<Option<Left>, StoreError> {
+) -> Result<Option<(Left, bool)>, StoreError> {
     let Termination { job, state, error, settings } = termination;
     let id = job.to_string();
     let known = match context.store.read(&id) {
@@ -77,7 +79,8 @@ fn write_result(
         }
         known => known?,
     };
-    let left = Left::of(&known).found(context);
+    let owner = context.owner(*job, known.spec.as_ref().map_or(0, |spec| spec.value.submitted_ms));
+    let left = Left::of(&known, owner).found(context).or_claimed(context, settings.as_ref());
     let is_discarded = known.desired.as_ref().is_some_and(|known| desired::discards(&known.value));
     let retained =
         !is_discarded && settings.as_ref().is_none_or(|settings| retains(settings.retention, *state));
@@ -116,7 +119,7 @@ fn write_result(
     match context.store.end(&id, &result) {
         Ok(()) => {
             context.record(ended);
-            Ok((!retained).then_some(left))
+            Ok(Some((left, retained)))
         }
         Err(StoreError::Refused(error @ (Coordination::NoJob { .. } | Coordination::JobEnded { .. }))) => {
             tracing::error!("the result of job {id} is not kept: {error}");
@@ -146,23 +149,28 @@ struct Left {
     pointer: CheckpointPointer,
     /// The one that it began with, when it has completed none.
     restored: Option<CheckpointId>,
+    owner: LineageOwner,
+    /// The job has no assignment, so no document names a lineage that it may have claimed.
+    is_unplaced: bool,
 }
 
 impl Left {
-    fn of(job: &Job) -> Self {
+    fn of(job: &Job, owner: LineageOwner) -> Self {
+        let none = Self { pointer: CheckpointPointer::default(), restored: None, owner, is_unplaced: false };
         // Nobody knows what a damaged pointer named: a result without a lineage leaves all of it alone.
         if job.problems.contains_key(&JobPart::Checkpoint) {
-            return Self { pointer: CheckpointPointer::default(), restored: None };
+            return none;
         }
         let mut pointer = job.checkpoint.as_ref().map(|pointer| pointer.value.clone()).unwrap_or_default();
         let assignment = job.assignment.as_ref().map(|assignment| AssignmentDetails::of(&assignment.value));
+        let is_unplaced = pointer.lineage.is_empty() && matches!(assignment, None | Some(Ok(None)));
         let Some(Ok(Some(details))) = assignment.filter(|_| pointer.retained.is_empty()) else {
-            return Self { pointer, restored: None };
+            return Self { pointer, is_unplaced, ..none };
         };
         pointer.directory = details.directory.display().to_string();
         pointer.lineage = details.lineage;
         pointer.retained = details.restored.into_iter().collect();
-        Self { pointer, restored: details.restored }
+        Self { pointer, restored: details.restored, ..none }
     }
 
     /// The documents may be of before the cluster's directory was moved.
@@ -176,18 +184,62 @@ impl Left {
         self
     }
 
-    /// What cannot be deleted stays as garbage, which `gc` finds: the result names its directory.
-    fn delete(self, context: &Context) {
+    /// Finds the lineage of a job that was never placed. It may hold an imported checkpoint.
+    fn or_claimed(mut self, context: &Context, settings: Option<&JobSettings>) -> Self {
+        if !self.is_unplaced {
+            return self;
+        }
+        let configured = settings.and_then(|settings| settings.checkpoint_directory.as_ref());
+        let directory = configured.unwrap_or(&context.checkpoint_directory);
+        let Ok(directory) = streamkeeper_files::path::absolute(directory) else { return self };
+        for lineage in [self.owner.job.clone(), self.owner.alternative_lineage()] {
+            let place = CheckpointPlace { directory: directory.clone(), lineage };
+            if LineageOwner::read(&place).is_ok_and(|owner| owner.as_ref() == Some(&self.owner)) {
+                (self.pointer.directory, self.pointer.lineage) =
+                    (directory.display().to_string(), place.lineage);
+            }
+        }
+        self
+    }
+
+    /// Deletes the checkpoints unless they are retained, and frees the lineage if none stay. What cannot be deleted stays as
+    /// garbage, which `gc` finds: the result names its directory.
+    fn clean_up(self, context: &Context, is_retained: bool) {
         let CheckpointPointer { lineage, directory, retained, kept } = self.pointer;
-        let superfluous: Vec<CheckpointId> = retained.into_iter().filter(|id| !kept.contains(id)).collect();
-        let with_claimed = self.restored.is_none();
-        if superfluous.is_empty() {
+        if lineage.is_empty() {
             return;
         }
-        match context.services.storage(&CheckpointPlace { directory: directory.into(), lineage }) {
-            Ok(storage) => storage.delete_but_for(&superfluous, kept.into_iter(), with_claimed),
-            Err(error) => tracing::warn!("the checkpoints of an ended job are not deleted: {error}"),
+        let place = CheckpointPlace { directory: directory.into(), lineage };
+        let failed = |error: &dyn std::fmt::Display| {
+            let location = place.directory.join(&place.lineage);
+            tracing::warn!(
+                "cannot clean up the checkpoints of an ended job in {}: {error}",
+                location.display()
+            );
+        };
+        let owner = match LineageOwner::read(&place) {
+            Ok(Some(other)) if !other.is(&self.owner.job, self.owner.submitted_ms) => {
+                return failed(&"they belong to another job with the same id");
+            }
+            Ok(owner) => owner,
+            Err(error) => return failed(&error),
+        };
+        let (staying, superfluous): (Vec<CheckpointId>, Vec<CheckpointId>) =
+            retained.into_iter().partition(|id| is_retained || kept.contains(id));
+        if !superfluous.is_empty() {
+            match context.services.storage(&place) {
+                Ok(storage) => {
+                    storage.delete_but_for(&superfluous, kept.iter().copied(), self.restored.is_none())
+                }
+                Err(error) => return failed(&error),
+            }
         }
+        let released = match owner {
+            None => Ok(()),
+            Some(_) if staying.is_empty() && kept.is_empty() => lineage_owner::release(&place),
+            Some(owner) => owner.mark_ended(&place),
+        };
+        released.unwrap_or_else(|error| failed(&error));
     }
 }
 

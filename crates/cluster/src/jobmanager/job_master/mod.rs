@@ -23,7 +23,9 @@ use super::event::Event;
 use super::leader_store::LeaderStore;
 use super::services::Services;
 use super::slot_manager::SlotManager;
+use crate::job_id::JobId;
 use crate::journal::{Journal, Note};
+use crate::lineage_owner::LineageOwner;
 use crate::planner::Planner;
 
 /// What all jobs of a leader share.
@@ -45,6 +47,11 @@ impl Context {
     pub(crate) fn tell(&self, event: dispatcher::Event) {
         // Nobody listens once the JobManager has stopped.
         let _ = self.events.send(Event::Dispatcher(self.store.epoch(), event));
+    }
+
+    /// A job of this cluster, as the owner of a lineage.
+    fn owner(&self, job: JobId, submitted_ms: u64) -> LineageOwner {
+        LineageOwner::new(&job.to_string(), submitted_ms, self.store.cluster_address())
     }
 
     /// Writes something down that the leader did or saw.

@@ -10,14 +10,14 @@ use streamkeeper_dataflow::job::{MasterSetup, job_config};
 
 use super::Context;
 use super::adoption::{self, Adopted, Replan};
-use super::checkpoints::{self, Checkpoints};
+use super::checkpoints::{self, Checkpoints, Tasks};
 use super::version::{self, Version};
 use super::workers::{JobWorkers, PointerInZooKeeper};
 use crate::jobmanager::dispatcher;
 use crate::jobmanager::event::Event;
 use crate::jobmanager::fence::Fence;
 use crate::jobmanager::job::backoff::StartError;
-use crate::jobmanager::job::start::{StartOrder, Started};
+use crate::jobmanager::job::start::{StartOrder, Started, has_live_tasks};
 use crate::jobmanager::masters::StartedMaster;
 use crate::jobmanager::view::vertices::shapes;
 use crate::journal::JobNotes;
@@ -48,14 +48,18 @@ fn try_start(
 ) -> Result<(StartedMaster, Started), StartError> {
     let StartOrder { job, master: id, mut recovered, inventories, parallelism, version, status, lacks } =
         order;
-    let has_tasks = inventories.values().any(|inventory| !inventory.tasks.is_empty());
-    checkpoints::find(context, &mut recovered, has_tasks)?;
+    let tasks = match () {
+        () if has_live_tasks(&inventories) => Tasks::Running,
+        () if inventories.values().any(|inventory| !inventory.tasks.is_empty()) => Tasks::Exited,
+        () => Tasks::None,
+    };
+    checkpoints::find(context, &mut recovered, tasks != Tasks::None)?;
     let version = version::choose(context, job, &recovered, &status, version, parallelism)?;
     let Version { spec, in_force, previous, unwritten, parallelism: scaled } = version;
 
     let Planned { name, graph, settings, config } = context.planner.plan(&spec)?;
     let graph = Arc::new(graph);
-    let checkpoints = Checkpoints::of(context, job, &recovered, &graph, &settings, has_tasks)?;
+    let checkpoints = Checkpoints::of(context, job, &recovered, &graph, &settings, tasks)?;
     let Checkpoints { place, storage, restored } = checkpoints;
 
     let replan = match (&unwritten, parallelism) {

@@ -189,6 +189,10 @@ impl Workers for JobWorkers {
         self.fence.pass(|| self.context.tell(Event::Action(self.job, MasterAction::NextTry(in_ms))));
     }
 
+    fn job_id(&self) -> Option<String> {
+        Some(self.job.to_string())
+    }
+
     fn notices(&self) -> Option<Tell> {
         let (job, context, fence) = (self.job, self.context.clone(), self.fence.clone());
         Some(Box::new(move |notice| {

@@ -23,6 +23,7 @@ use crate::jobmanager::follow::Following;
 use crate::jobmanager::io_executor::{IoExecutor, Work};
 use crate::jobmanager::main_thread::{MainThread, Setup};
 use crate::jobmanager::services::Services;
+use crate::lineage_owner::LineageOwner;
 use crate::lock::lock;
 use crate::planner::CheckpointPlace;
 use crate::rpc::Heartbeat;
@@ -58,6 +59,14 @@ impl Services for Simulated {
 
     fn has(&self, _: &CheckpointPlace, _: CheckpointId) -> bool {
         true
+    }
+
+    fn claim_new(&self, _: &CheckpointPlace, _: &LineageOwner) -> std::io::Result<bool> {
+        Ok(true)
+    }
+
+    fn claim_existing(&self, _: &CheckpointPlace, _: &LineageOwner) -> std::io::Result<Option<LineageOwner>> {
+        Ok(None)
     }
 
     fn start_master(&self, setup: MasterSetup) -> Result<JobHandle, Error> {

@@ -189,7 +189,12 @@ impl TaskManager {
     fn order(&mut self, order: Order) {
         let Some(executor) = &mut self.executor else { return };
         match order {
-            Order::Deploy(deployment) => executor.deploy(&self.me, deployment),
+            Order::Deploy(deployment) => {
+                executor.deploy(&self.me, deployment);
+                let running: Vec<TaskId> =
+                    executor.slots.iter().flat_map(|(s, slot)| tasks(*s, slot.attempt)).collect();
+                running.into_iter().for_each(|task| self.report(Report::Running(task)));
+            }
             Order::Cancel(attempts) => {
                 let last = attempts.get(&0).copied();
                 for slot in executor.slots.values_mut().filter(|slot| Some(slot.attempt) <= last) {

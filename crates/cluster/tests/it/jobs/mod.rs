@@ -2,6 +2,7 @@
 
 mod chaos;
 pub(crate) mod numbers;
+mod ownership;
 mod rescale;
 mod rpc_tls;
 mod upgrade;

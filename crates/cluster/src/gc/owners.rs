@@ -1,0 +1,32 @@
+//! Finds the ended jobs whose lineage is not theirs any more: another cluster's job with the same id has claimed it since.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use super::claims::Place;
+use super::files;
+use crate::lineage_owner::LineageOwner;
+use crate::planner::CheckpointPlace;
+
+/// Reads owner files. Each directory is listed once, because the lineages of most ended jobs are gone.
+#[derive(Default)]
+pub(super) struct Owners {
+    /// By directory, its lineages; `None` if it cannot be listed.
+    lineages: BTreeMap<PathBuf, Option<BTreeSet<String>>>,
+}
+
+impl Owners {
+    /// Whether all that is at `place` is known to belong to this submission of `job`.
+    pub(super) fn belongs_to(&mut self, place: &Place, job: &str, submitted_ms: u64) -> bool {
+        let list =
+            || Some(files::entries(&place.directory).ok()?.into_iter().map(|(name, _)| name).collect());
+        let Some(lineages) = self.lineages.entry(place.directory.clone()).or_insert_with(list) else {
+            return false;
+        };
+        if !lineages.contains(&place.lineage) {
+            return true;
+        }
+        let place = CheckpointPlace { directory: place.directory.clone(), lineage: place.lineage.clone() };
+        LineageOwner::read(&place).is_ok_and(|owner| owner.is_none_or(|owner| owner.is(job, submitted_ms)))
+    }
+}

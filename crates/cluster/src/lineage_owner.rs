@@ -1,0 +1,163 @@
+//! The file `<directory>/<lineage>/_owner`, which reserves a lineage for one submission of a job.
+//!
+//! Job ids are unique only within one cluster's ZooKeeper data, while several clusters may share a checkpoint directory.
+//! Invariants: the file is created exclusively, before the first checkpoint, and stays as long as checkpoints do. A cluster
+//! writes and deletes nothing in a lineage whose file names another submission. Earlier releases wrote no such file.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::checkpoint::storage::OWNER_FILE;
+use streamkeeper_files::path::is_remote;
+use streamkeeper_files::{disk, private};
+
+use crate::planner::CheckpointPlace;
+
+/// The submission of a job that owns a lineage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LineageOwner {
+    pub(crate) job: String,
+    /// 0 if the job's spec is lost.
+    pub(crate) submitted_ms: u64,
+    /// The cluster's address in ZooKeeper. It may change while the job runs, so only the first claim compares it.
+    pub(crate) cluster: String,
+    /// The job has ended, and its checkpoints are retained.
+    #[serde(default)]
+    pub(crate) has_ended: bool,
+}
+
+impl LineageOwner {
+    pub(crate) fn new(job: &str, submitted_ms: u64, cluster: String) -> Self {
+        Self { job: job.to_owned(), submitted_ms, cluster, has_ended: false }
+    }
+
+    /// Reads the owner of a lineage; `None` if it has no owner file.
+    pub(crate) fn read(place: &CheckpointPlace) -> io::Result<Option<Self>> {
+        match disk::read(&owner_file(place)) {
+            Ok(text) => Ok(Some(serde_json::from_slice(&text).map_err(corrupt)?)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether it is this submission of this job.
+    pub(crate) fn is(&self, job: &str, submitted_ms: u64) -> bool {
+        self.job == job && (submitted_ms == 0 || self.submitted_ms == submitted_ms)
+    }
+
+    /// The lineage that the job uses when the one named after it belongs to another submission.
+    pub(crate) fn alternative_lineage(&self) -> String {
+        format!("{:032x}", xxhash_rust::xxh3::xxh3_128_with_seed(self.job.as_bytes(), self.submitted_ms))
+    }
+
+    /// Claims a lineage for a job that has no checkpoints yet. Returns `false` if the lineage belongs to another submission,
+    /// or holds files of an unknown one. Idempotent.
+    pub(crate) fn claim_new(&self, place: &CheckpointPlace) -> io::Result<bool> {
+        let is_empty = match disk::list(&lineage_directory(place)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => true,
+            entries => entries?.is_empty(),
+        };
+        if is_empty && self.create(place)? {
+            return Ok(true);
+        }
+        match Self::read(place) {
+            // Its writer has not finished, or has died.
+            Err(error) if error.kind() == ErrorKind::InvalidData => Ok(false),
+            found => Ok(found?.as_ref() == Some(self)),
+        }
+    }
+
+    /// Claims the lineage that the job's documents name, in case it has no owner file. Returns the owner if that is another
+    /// submission.
+    pub(crate) fn claim_existing(&self, place: &CheckpointPlace) -> io::Result<Option<Self>> {
+        let found = match Self::read(place)? {
+            None if self.create(place)? => None,
+            None => Self::read(place)?,
+            found => found,
+        };
+        Ok(found.filter(|found| !found.is(&self.job, self.submitted_ms)))
+    }
+
+    /// Records that the job has ended and left checkpoints in its lineage.
+    pub(crate) fn mark_ended(&self, place: &CheckpointPlace) -> io::Result<()> {
+        let text = serde_json::to_vec(&Self { has_ended: true, ..self.clone() })?;
+        let path = owner_file(place);
+        match is_remote(&path) {
+            true => disk::write_object(&path, text, true).map(drop),
+            false => private::write(&path, &text),
+        }
+    }
+
+    /// Writes the owner file unless there is one. Returns whether it did.
+    fn create(&self, place: &CheckpointPlace) -> io::Result<bool> {
+        let (path, text) = (owner_file(place), serde_json::to_vec(self)?);
+        if is_remote(&path) {
+            return disk::write_object(&path, text, false);
+        }
+        private::create_dir_all(private::directory(&path))?;
+        let mut file = match File::create_new(&path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
+            file => file?,
+        };
+        // On a full disk an empty file would block the lineage.
+        let written = file.write_all(&text).and_then(|()| file.sync_all());
+        written.or_else(|error| std::fs::remove_file(&path).and(Err(error)))?;
+        Ok(true)
+    }
+}
+
+/// Frees a lineage whose checkpoints were deleted.
+pub(crate) fn release(place: &CheckpointPlace) -> io::Result<()> {
+    disk::remove_file(&owner_file(place))?;
+    // It fails if files are left, which `gc` finds.
+    let _ = disk::remove_directory(&lineage_directory(place));
+    Ok(())
+}
+
+fn lineage_directory(place: &CheckpointPlace) -> PathBuf {
+    place.directory.join(&place.lineage)
+}
+
+fn owner_file(place: &CheckpointPlace) -> PathBuf {
+    lineage_directory(place).join(OWNER_FILE)
+}
+
+fn corrupt(error: serde_json::Error) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("{OWNER_FILE} is corrupt: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lineage_has_one_owner_until_it_is_released() {
+        let root = tempfile::tempdir().expect("a directory");
+        let place = CheckpointPlace { directory: root.path().join("c"), lineage: "a1".into() };
+        let owner = |submitted_ms, cluster: &str| LineageOwner::new("a1", submitted_ms, cluster.into());
+        let claims = |owner: LineageOwner| owner.claim_new(&place).expect("writable");
+        let all = [owner(1, "prod"), owner(1, "prod"), owner(2, "prod"), owner(1, "staging")];
+        assert_eq!(all.map(claims), [true, true, false, false]);
+        assert_eq!(owner(1, "moved").claim_existing(&place).expect("readable"), None);
+        assert_eq!(owner(2, "prod").claim_existing(&place).expect("readable"), Some(owner(1, "prod")));
+        assert_ne!(owner(1, "prod").alternative_lineage(), owner(2, "prod").alternative_lineage());
+
+        owner(1, "prod").mark_ended(&place).expect("writable");
+        assert!(!claims(owner(2, "prod")), "retained checkpoints keep the lineage");
+        release(&place).expect("writable");
+        assert!(claims(owner(2, "prod")));
+    }
+
+    #[test]
+    fn checkpoints_of_an_earlier_release_are_claimed_only_by_their_job() {
+        let root = tempfile::tempdir().expect("a directory");
+        let place = CheckpointPlace { directory: root.path().into(), lineage: "a1".into() };
+        std::fs::create_dir_all(root.path().join("a1/chk-3")).expect("writable");
+        let owner = LineageOwner::new("a1", 1, "prod".into());
+        assert!(!owner.claim_new(&place).expect("readable"));
+        assert_eq!(owner.claim_existing(&place).expect("writable"), None);
+        assert_eq!(LineageOwner::read(&place).expect("readable"), Some(owner));
+    }
+}
