@@ -145,7 +145,7 @@ impl Temporal {
         self.versions.add(rows, &keys, &times, deleted, marks)?;
         for (key, time) in keys.iter().zip(times).filter(|(key, _)| **key != NO_GROUP) {
             // One that is alone does not go, and its key may be put away.
-            if are_new || self.versions.has_several(*key) {
+            if are_new || self.versions.has_several_current(*key) {
                 self.register(*key, time);
             }
         }
@@ -367,6 +367,10 @@ impl ByKey for Temporal {
         self.hold_again(&added)
     }
 
+    fn is_settled(&self) -> bool {
+        self.added.is_empty()
+    }
+
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             let waiting = std::mem::take(&mut self.waiting[*id as usize]);
@@ -383,7 +387,7 @@ impl ByKey for Temporal {
     }
 
     fn is_bound(&self, id: u32) -> bool {
-        !self.added.is_empty() || self.timers[id as usize].is_some()
+        self.timers[id as usize].is_some()
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {

@@ -222,8 +222,9 @@ impl Versions {
         self.by_key[key as usize].is_empty()
     }
 
-    pub(crate) fn has_several(&self, key: u32) -> bool {
-        self.by_key[key as usize].len() > 1
+    /// Whether a key has several versions, not counting superseded ones that are retained only for retractions.
+    pub(crate) fn has_several_current(&self, key: u32) -> bool {
+        matches!(&self.by_key[key as usize][..], [.., older, _] if older.marks.until == Timestamp::MAX)
     }
 
     /// [`MARKED`] versions have more columns.

@@ -264,7 +264,7 @@ impl Cold {
         // Most of it may be what finds those that were put away.
         let is_little = || !self.is_empty() && with_sorting(state, more) <= self.share.part() / 4;
         let rests = || self.rests_until.is_some_and(|until| Instant::now() < until);
-        if !is_too_large || is_little() || rests() {
+        if !is_too_large || !state.is_settled() || is_little() || rests() {
             return Ok(());
         }
         // Without what finds the keys on disk: that grows by a merge, however many keys have gone.

@@ -8,12 +8,11 @@ use streamkeeper_dataflow::checkpoint::increment::Begun;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::state::RestoredState;
 use streamkeeper_dataflow::store::{Captured, Parts, captured_parts};
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::cold::{self, Cold};
-use super::{ByKey, Declared, GONE, Used, gone_fingerprint};
+use super::{ByKey, Declared, Used};
 use crate::operators::join::row_store::CapturedChunk;
 use crate::operators::keys::{HashKeys, NO_GROUP, key_columns};
 
@@ -93,43 +92,6 @@ impl<S: ByKey> Held<S> {
             self.fetch(&keys, rows.num_rows())?;
         }
         self.state.add(at, rows)
-    }
-
-    /// Adds what a checkpoint has, with its layers, of keys of which nothing is here. The next one may leave them out.
-    pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        let states = self.state.states()?;
-        self.take_in(&states, restored)?;
-        for layer in restored.layers() {
-            // What it has of a key takes the place of all that there was.
-            for keys in layer.rows::<RecordBatch>(GONE, &gone_fingerprint(&states))? {
-                self.forget(keys?.columns())?;
-            }
-            for declared in &states {
-                for rows in declared.read(layer)? {
-                    self.forget(&key_columns(&rows?, &declared.keys)?)?;
-                }
-            }
-            self.take_in(&states, layer)?;
-        }
-        Ok(())
-    }
-
-    /// Adds the rows of a checkpoint, or of a layer of it.
-    fn take_in(&mut self, states: &[Declared], restored: &RestoredState) -> OperatorResult<()> {
-        let mut ids = Vec::new();
-        for (at, declared) in states.iter().enumerate() {
-            for rows in declared.read(restored)? {
-                let rows = rows?;
-                let (keys, count) = (key_columns(&rows, &declared.keys)?, rows.num_rows());
-                self.add(at, rows)?;
-                if self.used.has_turns() {
-                    // Keys that have changed may have had these ids.
-                    self.state.table().lookup(&keys, count, &mut ids)?;
-                    self.used.unchanged(&ids);
-                }
-            }
-        }
-        self.state.settle()
     }
 
     /// Forgets keys, wherever they are, as a layer of a checkpoint does: the next one is not told of it.

@@ -6,6 +6,7 @@
 //!
 //! - [`held`]: what is in memory, and what is on disk; [`cold`]: the latter; [`due`]: when it has to come back
 //! - [`used`]: when keys were used last; [`layers`]: how checkpoints build on one another; [`unread`]: what is still to be restored of one
+//! - [`restore`]: restoring within the memory budget
 //! - [`panes`]: what is kept for a while only, and is dropped as a whole
 
 mod cold;
@@ -13,6 +14,7 @@ mod due;
 mod held;
 mod layers;
 mod panes;
+mod restore;
 mod unread;
 mod used;
 
@@ -125,12 +127,17 @@ pub trait ByKey {
     /// When they are damaged.
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()>;
 
-    /// All that is there was added. Until then keys whose rows have to be put in order are [bound](ByKey::is_bound).
+    /// Every key that rows were [added](ByKey::add) for is complete: puts those rows in order.
     ///
     /// # Errors
     /// When it is damaged.
     fn settle(&mut self) -> OperatorResult<()> {
         Ok(())
+    }
+
+    /// Whether no added row waits for [`ByKey::settle`]. Nothing is spilled while one does.
+    fn is_settled(&self) -> bool {
+        true
     }
 
     /// Forgets keys.

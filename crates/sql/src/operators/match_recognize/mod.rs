@@ -475,6 +475,10 @@ impl ByKey for Partitions {
         Ok(())
     }
 
+    fn is_settled(&self) -> bool {
+        self.added.0.is_empty() && self.added.1.is_empty()
+    }
+
     fn forget(&mut self, ids: &[u32]) {
         if ids.iter().any(|id| self.partitions[*id as usize].waiting > 0) {
             let gone: HashSet<u32> = ids.iter().copied().collect();
@@ -498,7 +502,7 @@ impl ByKey for Partitions {
     }
 
     fn is_bound(&self, id: u32) -> bool {
-        !self.added.0.is_empty() || !self.added.1.is_empty() || self.partitions[id as usize].waiting > 0
+        self.partitions[id as usize].waiting > 0
     }
 
     fn due(&self, id: u32) -> Timestamp {

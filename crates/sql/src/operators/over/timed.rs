@@ -468,6 +468,10 @@ impl ByKey for Frames {
         Ok(())
     }
 
+    fn is_settled(&self) -> bool {
+        self.added.is_empty()
+    }
+
     fn forget(&mut self, ids: &[u32]) {
         self.aggregates.grow(self.keys.capacity());
         let gone: HashSet<u32> = ids.iter().copied().collect();
@@ -500,7 +504,7 @@ impl ByKey for Frames {
 
     /// By processing time nobody wakes what is to be forgotten.
     fn is_bound(&self, id: u32) -> bool {
-        self.stamps || !self.added.is_empty() || self.waits[id as usize] > 0
+        self.stamps || self.waits[id as usize] > 0
     }
 
     fn due(&self, id: u32) -> Timestamp {

@@ -1,0 +1,123 @@
+//! Restores keyed state within the memory budget.
+//!
+//! A checkpoint stores each state of an operator separately, so the rows of one key arrive far apart, and some
+//! operators cannot spill before they have all of them ([`ByKey::is_settled`]). Such state is restored one slice
+//! of key groups at a time.
+//!
+//! Invariant: at the end of a slice every key in it is complete and can be spilled.
+
+use std::ops::{Range, RangeInclusive};
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::state::RestoredState;
+
+use super::{ByKey, Declared, GONE, Held, gone_fingerprint};
+use crate::operators::keys::key_columns;
+
+/// The checkpoint parts at both ends of a slice are read twice, so slices much smaller than this are slow.
+const EFFICIENT_SLICE_BYTES: usize = 8 << 20;
+const MIN_SLICE_BYTES: usize = 4 << 10;
+
+/// About this many subtasks of a process may restore at once, each with one slice that it cannot spill.
+const CONCURRENT_RESTORES: usize = 64;
+
+impl<S: ByKey> Held<S> {
+    /// Adds the state of a checkpoint and its layers. None of its keys may be present yet. They count as
+    /// unchanged, so the next incremental checkpoint may leave them out.
+    pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
+        let states = self.state.states()?;
+        self.for_each_slice(restored, |held, slice| held.take_in(&states, slice))?;
+        for layer in restored.layers() {
+            self.for_each_slice(layer, |held, slice| held.apply_layer(&states, slice))?;
+        }
+        Ok(())
+    }
+
+    fn for_each_slice(
+        &mut self,
+        restored: &RestoredState,
+        mut each: impl FnMut(&mut Self, &RestoredState) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        if self.state.is_passive() {
+            return each(self, restored);
+        }
+        let slices = slices(&restored.pieces(), slice_bytes(self.memory()));
+        if slices.len() <= 1 {
+            return each(self, restored);
+        }
+        slices.iter().try_for_each(|slice| each(self, &restored.of(slice)))
+    }
+
+    /// Replaces the state of each key that a layer contains, and drops the keys that it lists as gone.
+    fn apply_layer(&mut self, states: &[Declared], layer: &RestoredState) -> OperatorResult<()> {
+        for keys in layer.rows::<RecordBatch>(GONE, &gone_fingerprint(states))? {
+            self.forget(keys?.columns())?;
+        }
+        for declared in states {
+            for rows in declared.read(layer)? {
+                self.forget(&key_columns(&rows?, &declared.keys)?)?;
+            }
+        }
+        self.take_in(states, layer)
+    }
+
+    /// Adds the rows of a checkpoint without its layers, or those of one layer.
+    fn take_in(&mut self, states: &[Declared], restored: &RestoredState) -> OperatorResult<()> {
+        let mut ids = Vec::new();
+        for (at, declared) in states.iter().enumerate() {
+            for rows in declared.read(restored)? {
+                let rows = rows?;
+                let (keys, count) = (key_columns(&rows, &declared.keys)?, rows.num_rows());
+                self.add(at, rows)?;
+                if self.used.has_turns() {
+                    // Keys that have changed may have had these ids.
+                    self.state.table().lookup(&keys, count, &mut ids)?;
+                    self.used.unchanged(&ids);
+                }
+            }
+        }
+        self.state.settle()
+    }
+}
+
+/// The size of a slice under a memory budget.
+fn slice_bytes(budget: usize) -> u64 {
+    (budget / CONCURRENT_RESTORES).max((budget / 4).clamp(MIN_SLICE_BYTES, EFFICIENT_SLICE_BYTES)) as u64
+}
+
+/// Splits the key groups of `pieces` into consecutive ranges of at most `max_bytes`, or of one key group where
+/// that is larger. The bytes of a piece are taken to be spread evenly over its key groups.
+fn slices(pieces: &[(RangeInclusive<u16>, u64)], max_bytes: u64) -> Vec<Range<u16>> {
+    let end = pieces.iter().map(|(groups, _)| usize::from(*groups.end()) + 1).max().unwrap_or(0);
+    let mut sizes = vec![None; end];
+    for (groups, bytes) in pieces {
+        let sizes = &mut sizes[usize::from(*groups.start())..=usize::from(*groups.end())];
+        let share = bytes.div_ceil(sizes.len().max(1) as u64);
+        sizes.iter_mut().for_each(|size| *size.get_or_insert(0) += share);
+    }
+    let (mut slices, mut filled) = (Vec::<Range<u16>>::new(), 0);
+    for (group, size) in (0u16..).zip(sizes).filter_map(|(group, size)| Some((group, size?))) {
+        match slices.last_mut().filter(|_| filled + size <= max_bytes) {
+            Some(slice) => (slice.end, filled) = (group + 1, filled + size),
+            None => {
+                slices.push(group..group + 1);
+                filled = size;
+            }
+        }
+    }
+    slices
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slices_cover_all_key_groups_within_their_size() {
+        assert_eq!(slices(&[(64..=71, 80), (64..=67, 40)], 40), [64..66, 66..68, 68..72]);
+        assert_eq!(slices(&[(0..=0, 5), (1..=1, 500), (2..=2, 5), (9..=9, 0)], 40), [0..1, 1..2, 2..10]);
+        assert_eq!(slices(&[(0..=32_767, 1 << 20)], 1 << 19), [0..16_384, 16_384..32_768]);
+        assert_eq!(slices(&[], 40), []);
+    }
+}
