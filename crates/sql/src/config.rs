@@ -92,7 +92,7 @@ pub const SETTINGS: &[Setting] = &[
         STATE_TTL,
         Kind::Duration,
         "0 ms",
-        "aggregations, joins and Top-N [forget keys](sql.md#state-that-ends) that are idle for this long; 0: never",
+        "the [state TTL](sql.md#state-ttl): the state of a key expires this long after its last update; 0: never",
     ),
     setting(PYTHON_EXECUTABLE, Kind::Text, "python3", "runs [functions of Python](functions.md#python)"),
     setting(

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::{interleave, take_record_batch};
@@ -50,6 +51,12 @@ impl Conflicts {
             does,
             unchecked: BTreeSet::new(),
         })
+    }
+
+    /// Sets the state TTL of primary keys. Zero disables it.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        self.living([ttl])
     }
 }
 
@@ -125,12 +132,18 @@ impl ByKey for Rivals {
     fn forget(&mut self, ids: &[u32]) {
         for id in ids {
             self.held.clear_key(*id);
+            self.unchecked.remove(id);
         }
         self.table.remove_all(ids);
     }
 
     fn compact(&mut self) -> OperatorResult<()> {
         self.held.rows.compact()
+    }
+
+    /// A conflict is reported at the next watermark, however late that comes.
+    fn has_pending_rows(&self, id: u32) -> bool {
+        self.unchecked.contains(&id) && self.held.of_key(id).nth(1).is_some()
     }
 
     fn is_bound(&self, id: u32) -> bool {

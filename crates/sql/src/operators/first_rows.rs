@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
@@ -71,6 +72,13 @@ impl FirstRows {
             due: BTreeSet::new(),
             watermark: MIN_WATERMARK,
         })
+    }
+
+    /// Sets the state TTL, which starts when the row of a key is emitted. Duplicates do not renew it, and the
+    /// first one after it is emitted again. Zero disables it.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        self.living([ttl])
     }
 }
 
@@ -244,8 +252,12 @@ impl ByKey for Firsts {
         self.rows.compact()
     }
 
-    fn is_bound(&self, id: u32) -> bool {
+    fn has_pending_rows(&self, id: u32) -> bool {
         matches!(self.first[id as usize], First::Waits { .. })
+    }
+
+    fn is_bound(&self, id: u32) -> bool {
+        self.has_pending_rows(id)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
@@ -276,7 +288,7 @@ impl ByKey for Firsts {
     ) -> OperatorResult<()> {
         let mut keys = Vec::new();
         let late = self.take_in(&batch, &mut keys)?;
-        used.touch(0, &keys);
+        used.touch_without_renewal(&keys);
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late);
         }

@@ -63,7 +63,7 @@ impl GroupAggregate {
         })
     }
 
-    /// Forgets groups for which no row has come in this time; 0: none.
+    /// Sets the state TTL of groups. Zero disables it.
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
         self.held.state.tells_use = !ttl.is_zero();

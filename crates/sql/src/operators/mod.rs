@@ -16,7 +16,6 @@ pub mod group_aggregate;
 mod group_rows;
 #[doc(hidden)]
 pub mod harness;
-pub(crate) mod idle;
 pub(crate) mod inserts;
 pub mod join;
 pub mod keyed;

@@ -133,7 +133,8 @@ impl Rank {
         })
     }
 
-    /// Forgets partitions for which no row has come in this time; 0: none.
+    /// Sets the state TTL of partitions. Zero disables it. As in Flink, a row that is discarded because it ranks
+    /// too low, such as a duplicate, does not renew it.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
         self.living([ttl])
@@ -418,12 +419,16 @@ impl ByKey for Ranks {
         let is_new =
             |row: usize| kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), INSERT | UPDATE_AFTER));
         let (keys, order, content) = (self.keys_of(&rows)?, self.ordered(&rows)?, self.held.content(&rows)?);
-        used.touch(0, &keys);
+        used.touch_without_renewal(&keys);
         // What would not enter now cannot later either, unless rows are taken back.
         let is_kept = |row: &usize| {
             is_new(*row) && (kinds.is_some() || self.enters(keys[*row], order_of(&order, *row)))
         };
         let kept: Vec<usize> = (0..rows.num_rows()).filter(is_kept).collect();
+        match kinds {
+            Some(_) => used.renew(0, keys.iter().copied()),
+            None => used.renew(0, kept.iter().map(|row| keys[*row])),
+        }
         let chosen = UInt32Array::from_iter_values(kept.iter().map(|row| *row as u32));
         let mut slots = vec![NO_ROW; rows.num_rows()];
         if !kept.is_empty() {

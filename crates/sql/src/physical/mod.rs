@@ -119,10 +119,18 @@ pub(crate) struct PhysicalConfig {
     pub(crate) base_dir: PathBuf,
     /// Results are given when all of their input is there.
     pub(crate) batch: bool,
-    /// After which time without rows the state of a key is forgotten; 0: never.
+    /// `table.exec.state.ttl`. Operators take theirs from [`PhysicalConfig::ttl`].
     pub(crate) state_ttl: Duration,
     /// Takes what a person should know of the tables that are used.
     pub(crate) warnings: Warnings,
+}
+
+impl PhysicalConfig {
+    /// The state TTL of an operator, given its `STATE_TTL` hint. Zero disables it: as in Flink, nothing expires in
+    /// batch mode.
+    fn ttl(&self, hint: Option<Duration>) -> Duration {
+        if self.batch { Duration::ZERO } else { hint.unwrap_or(self.state_ttl) }
+    }
 }
 
 /// Adds what runs all of `sinks` to a graph.
@@ -463,7 +471,7 @@ impl Builder<'_> {
     ) -> Result<Stream, SqlError> {
         let scanned: Vec<Field> = table.scanned().cloned().collect();
         let fields: Vec<Field> = read.iter().map(|column| scanned[*column].clone()).collect();
-        let (ttl, count) = (self.config.state_ttl, read.len());
+        let (ttl, count) = (self.config.ttl(None), read.len());
         let uid = self.uid("ChangelogNormalize", &digest(plan), &[&stream.uid]);
         self.merging.note("ChangelogNormalize", &uid);
         let make = {

@@ -327,7 +327,7 @@ impl Builder<'_> {
                     right_changelog: changelog::is_changelog(right),
                     output_changelog: changelog::is_changelog(plan),
                 };
-                let ttl = ttl.map(|hint| hint.unwrap_or(self.config.state_ttl));
+                let ttl = ttl.map(|hint| self.config.ttl(hint));
                 self.node(plan, "Join", move || Box::new(RegularJoin::new(spec.clone()).with_ttl(ttl)))
             }
         };

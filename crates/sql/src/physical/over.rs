@@ -55,10 +55,12 @@ impl Builder<'_> {
             aggregates: meaning::with_origins(input, calls),
             output: fields(&plan.schema),
         };
+        let ttl = self.config.ttl(None);
         if time.rowtime || time.proctime {
             refuse_changes(input, plan)?;
             let stream = self.build(input, false)?;
-            let node = self.node(plan, "OverAggregate", move || Box::new(TimedOver::new(spec.clone())));
+            let node = self
+                .node(plan, "OverAggregate", move || Box::new(TimedOver::new(spec.clone()).with_ttl(ttl)));
             return Ok(self.distribute(plan, vec![stream], node));
         }
         if frame.start != Bound::Unbounded {
@@ -66,8 +68,9 @@ impl Builder<'_> {
         }
         let (stream, order, changelog) = (self.build(input, true)?, *order, changelog::is_changelog(input));
         spec.order = None;
-        let node =
-            self.node(plan, "OverAggregate", move || Box::new(SortedOver::new(&spec, order, changelog)));
+        let node = self.node(plan, "OverAggregate", move || {
+            Box::new(SortedOver::new(&spec, order, changelog).with_ttl(ttl))
+        });
         Ok(self.distribute(plan, vec![stream], node))
     }
 
@@ -104,9 +107,10 @@ impl Builder<'_> {
         time: usize,
     ) -> Result<Stream, SqlError> {
         let stream = self.build(input, false)?;
-        let (columns, keys) = (fields(&input.schema), keys.to_vec());
-        let node = self
-            .node(plan, "Deduplicate", move || Box::new(FirstRows::new(columns.clone(), keys.clone(), time)));
+        let (columns, keys, ttl) = (fields(&input.schema), keys.to_vec(), self.config.ttl(None));
+        let node = self.node(plan, "Deduplicate", move || {
+            Box::new(FirstRows::new(columns.clone(), keys.clone(), time).with_ttl(ttl))
+        });
         Ok(self.distribute(plan, vec![stream], node))
     }
 }

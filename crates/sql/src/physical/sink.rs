@@ -85,9 +85,9 @@ impl Builder<'_> {
             let uid = self.uid("OnConflict", &format!("{does:?}"), &[&stream.uid]);
             let (columns, keys) = (columns.clone(), descriptor.primary_key.clone());
             let make = {
-                let keys = keys.clone();
+                let (keys, ttl) = (keys.clone(), self.config.ttl(None));
                 move || -> Box<dyn Operator<RecordBatch, RecordBatch>> {
-                    Box::new(Conflicts::new(&columns, &keys, does))
+                    Box::new(Conflicts::new(&columns, &keys, does).with_ttl(ttl))
                 }
             };
             let node = OperatorNode::new(uid, "SinkMaterializer", Arc::new(make));

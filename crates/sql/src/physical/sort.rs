@@ -120,9 +120,7 @@ impl Builder<'_> {
         fetch: Option<u64>,
     ) -> Result<Stream, SqlError> {
         if order.is_empty() && offset == 0 && fetch.is_none() {
-            let forgets = |ttl: &Option<Duration>| {
-                !self.config.batch && !ttl.unwrap_or(self.config.state_ttl).is_zero()
-            };
+            let forgets = |ttl: &Option<Duration>| !self.config.ttl(*ttl).is_zero();
             match &input.node {
                 Node::Over { input: rows, partition, order, frame, calls } if self.config.batch => {
                     return self.whole_over(input, rows, (partition, order, *frame), calls);

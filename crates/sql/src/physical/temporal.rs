@@ -55,7 +55,9 @@ impl Builder<'_> {
             last_rows: last_by.is_some(),
         };
         let streams = vec![self.build(left, need_before)?, self.build(&rows, false)?];
-        let node = self.node(plan, "TemporalJoin", move || Box::new(TemporalJoin::new(spec.clone())));
+        let ttl = self.config.ttl(None);
+        let node =
+            self.node(plan, "TemporalJoin", move || Box::new(TemporalJoin::new(spec.clone()).with_ttl(ttl)));
         Ok(self.distribute(plan, streams, node))
     }
 

@@ -31,7 +31,7 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             output_changelog: changelog::is_changelog(plan),
         };
-        let ttl = ttl.unwrap_or(self.config.state_ttl);
+        let ttl = self.config.ttl(ttl);
         let node = self
             .node(plan, "GroupAggregate", move || Box::new(GroupAggregate::new(spec.clone()).with_ttl(ttl)));
         Ok(self.distribute(plan, vec![stream], node))
@@ -83,7 +83,7 @@ impl Builder<'_> {
             output: fields(&plan.schema),
             output_changelog: changelog::is_changelog(plan),
         };
-        let ttl = self.config.state_ttl;
+        let ttl = self.config.ttl(None);
         let node = self.node(plan, "Rank", move || Box::new(Rank::new(spec.clone()).with_ttl(ttl)));
         Ok(self.distribute(plan, vec![stream], node))
     }

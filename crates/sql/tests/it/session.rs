@@ -16,7 +16,11 @@ use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
 /// Runs a job to its end.
 pub(crate) fn run_job(job: PlannedJob) {
     let lineage = new_lineage();
-    let storage = CheckpointStorage::in_memory(&lineage).expect("storage");
+    run_job_on(job, CheckpointStorage::in_memory(&lineage).expect("storage"), lineage);
+}
+
+/// Runs a job to its end, with its checkpoints in `storage`.
+pub(crate) fn run_job_on(job: PlannedJob, storage: CheckpointStorage, lineage: String) {
     let config = JobConfig {
         name: job.name,
         lineage,

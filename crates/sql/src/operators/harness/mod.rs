@@ -16,7 +16,7 @@ use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::state::{RestoredState, StateSegment, StateWriter};
-use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::time::{ManualClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 pub use self::text::show;
@@ -29,6 +29,7 @@ pub struct Harness {
     output: Vec<RecordBatch>,
     /// The operator's metrics.
     pub metrics: Arc<TaskMetrics>,
+    clock: Arc<ManualClock>,
     next_checkpoint: u64,
     /// The last one that later ones may build on, and its parts by their names.
     latest: u64,
@@ -68,8 +69,34 @@ impl Harness {
         subtask: usize,
         parallelism: usize,
     ) -> OperatorResult<Self> {
+        Self::restore_with_clock(
+            Arc::new(ManualClock::new(0)),
+            memory,
+            operator,
+            segments,
+            subtask,
+            parallelism,
+        )
+    }
+
+    /// Like [`Harness::restore_within`], with a clock that the test controls.
+    ///
+    /// # Errors
+    /// Those of the operator.
+    pub fn restore_with_clock(
+        clock: Arc<ManualClock>,
+        memory: Arc<StateMemory>,
+        operator: impl Operator<RecordBatch, RecordBatch> + 'static,
+        segments: &[StateSegment],
+        subtask: usize,
+        parallelism: usize,
+    ) -> OperatorResult<Self> {
         let mut operator: Box<dyn Operator<RecordBatch, RecordBatch>> = Box::new(operator);
-        let context = OperatorContext { memory, ..context(segments, subtask, parallelism, 0..0)? };
+        let context = OperatorContext {
+            memory,
+            clock: clock.clone(),
+            ..context(segments, subtask, parallelism, 0..0)?
+        };
         operator.open(&context)?;
         // What a checkpoint consists of that builds on the one that was restored.
         let read_from = |segment: &StateSegment| {
@@ -83,6 +110,7 @@ impl Harness {
             key_groups,
             output: Vec::new(),
             metrics,
+            clock,
             next_checkpoint: latest + 1,
             latest,
             parts: segments.iter().filter_map(read_from).collect(),
@@ -106,7 +134,8 @@ impl Harness {
         let key_groups = range_of(subtask, parallelism, DEFAULT_MAX_PARALLELISM);
         let start = key_groups.start.max(self.key_groups.start);
         let kept = start..key_groups.end.min(self.key_groups.end).max(start);
-        let context = context(segments, subtask, parallelism, kept)?;
+        let context =
+            OperatorContext { clock: self.clock.clone(), ..context(segments, subtask, parallelism, kept)? };
         self.operator.reassign(&context)?;
         (self.key_groups, self.metrics) = (key_groups, context.metrics);
         Ok(())

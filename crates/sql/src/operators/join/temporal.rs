@@ -9,6 +9,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::{ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array};
 use arrow::compute::{interleave_record_batch, take_record_batch};
@@ -86,6 +87,13 @@ impl TemporalJoin {
             added: Vec::new(),
             spec,
         })
+    }
+
+    /// Sets the state TTL of the versions of a key, which rows of both inputs renew. Zero disables it. A left
+    /// row that waits for the watermark is never dropped, and neither are its versions.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        self.living([ttl])
     }
 }
 
@@ -384,6 +392,10 @@ impl ByKey for Temporal {
     fn compact(&mut self) -> OperatorResult<()> {
         self.left.compact()?;
         self.versions.rows.compact()
+    }
+
+    fn has_pending_rows(&self, id: u32) -> bool {
+        !self.waiting[id as usize].is_empty()
     }
 
     fn is_bound(&self, id: u32) -> bool {

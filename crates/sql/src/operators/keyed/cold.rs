@@ -17,7 +17,7 @@ use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
 use streamkeeper_dataflow::spill::wide::Room;
-use streamkeeper_dataflow::spill::{RowBytes, Spilled, is_among, place};
+use streamkeeper_dataflow::spill::{RowBytes, Snapshot, Spilled, is_among, place};
 use streamkeeper_dataflow::store::{Captured, Parts, Spill, captured_spilled};
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -58,6 +58,8 @@ pub(super) struct Cold {
     copied: f64,
     /// No keys are put away before: the disk may have room again by then, or more keys may be free to go.
     rests_until: Option<Instant>,
+    /// Rows whose TTL ended by this time are gone. It moves only with a sweep, after which a checkpoint is full.
+    expired_until: Timestamp,
 }
 
 /// How rows are written: the time at which a row is forgotten, if any is; the number of its state, if there are several; the row.
@@ -126,6 +128,7 @@ impl Cold {
             max_parallelism,
             copied: LEAST_COPIED,
             rests_until: None,
+            expired_until: Timestamp::MIN,
         })
     }
 
@@ -209,7 +212,7 @@ impl Cold {
         used: &mut Used,
         take: impl FnOnce(&mut Spilled, &mut dyn FnMut(&[u8])) -> OperatorResult<T>,
     ) -> OperatorResult<T> {
-        let (format, now) = (&self.format, used.now().unwrap_or(Timestamp::MIN));
+        let (format, now) = (&self.format, self.expired_until);
         let mut found: Vec<Found> = states.iter().map(|_| Found::default()).collect();
         let mut taken = Ok(());
         let answer = take(&mut self.spilled, &mut |row| {
@@ -393,7 +396,7 @@ impl Cold {
                 for (owner, (place, id)) in places.iter().enumerate() {
                     for (at, (rows, owners)) in rows.iter().enumerate() {
                         while owners.get(next[at]) == Some(&(owner as u32)) {
-                            format.begin(at, used.end_of(at, *id), &mut bytes);
+                            format.begin(at, used.ttls.expiry(at, *id), &mut bytes);
                             bytes.extend_from_slice(rows.row(next[at]).data());
                             out.push(*place, &bytes)?;
                             next[at] += 1;
@@ -411,8 +414,9 @@ impl Cold {
         self.spilled.retain(kept.groups())
     }
 
-    /// Forgets what nobody has used for long.
+    /// Drops the rows whose TTL has ended by `now`, and those spilled later that have.
     pub(super) fn expire(&mut self, now: Timestamp) {
+        self.expired_until = now;
         self.spilled.expire(now);
     }
 
@@ -422,14 +426,22 @@ impl Cold {
     }
 
     /// What a checkpoint is to have of the keys that are here: all, or those that were put away behind a turn.
-    pub(super) fn captured(&self, states: &[Declared], used: &Used, since: Option<u32>) -> Option<Captured> {
+    pub(super) fn captured(&self, states: &[Declared], since: Option<u32>) -> Option<Captured> {
         let rows = self.spilled.snapshot(since);
         if rows.is_empty() {
             return None;
         }
         let names = states.iter().map(|declared| (declared.name, declared.fingerprint.clone())).collect();
-        let capture = Capture { format: self.format.clone(), now: used.now().unwrap_or(Timestamp::MIN) };
-        Some(captured_spilled(names, rows, capture))
+        Some(captured_spilled(names, rows, self.capture()))
+    }
+
+    /// The expiry times of the rows that [`Cold::captured`] returns.
+    pub(super) fn expiries(&self, since: Option<u32>) -> Expiries {
+        Expiries { rows: self.spilled.snapshot(since), capture: self.capture() }
+    }
+
+    fn capture(&self) -> Capture {
+        Capture { format: self.format.clone(), now: self.expired_until }
     }
 
     /// How many rows are here, and the bytes of their files.
@@ -472,6 +484,25 @@ impl Spill for Capture {
 
     fn decode(&self, state: usize, rows: &RowBytes) -> OperatorResult<RecordBatch> {
         self.format.read(state, rows)
+    }
+}
+
+/// A snapshot of the expiry times of spilled rows, to be read on another thread.
+pub(super) struct Expiries {
+    rows: Snapshot,
+    capture: Capture,
+}
+
+impl Expiries {
+    /// Calls `each` with the place, the state and the expiry time of each row, in the order of places.
+    pub(super) fn read(
+        self,
+        mut each: impl FnMut(u64, usize, Timestamp) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        self.rows.read(|place, row| {
+            let (end, state, _) = self.capture.format.parts(row);
+            if end > self.capture.now { each(place, state, end) } else { Ok(()) }
+        })
     }
 }
 

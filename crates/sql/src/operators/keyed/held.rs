@@ -23,11 +23,12 @@ pub(crate) struct Held<S> {
     pub(super) used: Used,
     /// For keys that have no room in memory; `None`: all stay there.
     pub(super) cold: Option<Cold>,
+    pub(super) max_parallelism: u16,
 }
 
 impl<S: ByKey> Held<S> {
     pub(super) fn new(state: S) -> Self {
-        Self { state, states: Vec::new(), used: Used::default(), cold: None }
+        Self { state, states: Vec::new(), used: Used::default(), cold: None, max_parallelism: 1 }
     }
 
     /// Begins without any key. `share`: of the memory that there is.
@@ -35,8 +36,9 @@ impl<S: ByKey> Held<S> {
         self.state.adopt(context);
         self.state.clear()?;
         self.states = self.state.states()?;
-        self.used.open(context);
-        self.cold = Cold::new(share, context.max_parallelism, &self.states, self.used.ends());
+        self.max_parallelism = context.max_parallelism;
+        self.used.ttls.open(&context.clock);
+        self.cold = Cold::new(share, context.max_parallelism, &self.states, self.used.ttls.is_enabled());
         Ok(())
     }
 
@@ -123,6 +125,7 @@ impl<S: ByKey> Held<S> {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         self.prepare(input, &batch)?;
+        self.used.ttls.expire_keys_of(&mut self.state, input, &batch)?;
         self.state.on_batch(input, batch, &mut self.used, out)
     }
 
@@ -191,14 +194,20 @@ impl<S: ByKey> Held<S> {
         self.state.table_mut().remember_gone(true);
     }
 
+    /// The keys in memory: all, or those that were used after a turn.
+    pub(super) fn ids_since(&self, since: Option<u32>) -> Vec<u32> {
+        let mut ids = self.state.table().ids();
+        ids.retain(|id| since.is_none_or(|since| self.used.is_since(since, *id)));
+        ids
+    }
+
     /// The rows in memory of a state: all, or those of keys that were used behind a turn.
     pub(crate) fn rows(&self, at: usize, since: Option<u32>) -> OperatorResult<Vec<CapturedChunk>> {
         let all_at_once = if since.is_none() { self.state.captured(at) } else { None };
         if let Some(rows) = all_at_once {
             return Ok(rows);
         }
-        let mut ids = self.state.table().ids();
-        ids.retain(|id| since.is_none_or(|since| self.used.is_since(since, *id)));
+        let ids = self.ids_since(since);
         if let Some(cold) = &self.cold {
             cold.check_room(self.state.bytes(0) / 2 / self.state.table().len().max(1) * ids.len())?;
         }
@@ -209,9 +218,7 @@ impl<S: ByKey> Held<S> {
 
     /// The same of those on disk, of all states.
     pub(crate) fn rows_on_disk(&self, since: Option<u32>) -> OperatorResult<Vec<Captured>> {
-        let mut all = Vec::from_iter(
-            self.cold.as_ref().and_then(|cold| cold.captured(&self.states, &self.used, since)),
-        );
+        let mut all = Vec::from_iter(self.cold.as_ref().and_then(|cold| cold.captured(&self.states, since)));
         let mut wide = cold::wide_keys(&self.state);
         wide.retain(|id| since.is_none_or(|since| self.used.is_since(since, *id)));
         for (at, Declared { name, fingerprint, keys, .. }) in

@@ -7,14 +7,17 @@
 //! - [`held`]: what is in memory, and what is on disk; [`cold`]: the latter; [`due`]: when it has to come back
 //! - [`used`]: when keys were used last; [`layers`]: how checkpoints build on one another; [`unread`]: what is still to be restored of one
 //! - [`restore`]: restoring within the memory budget
+//! - [`ttl`]: state TTL; [`access_times`]: what checkpoints store for it
 //! - [`panes`]: what is kept for a while only, and is dropped as a whole
 
+mod access_times;
 mod cold;
 mod due;
 mod held;
 mod layers;
 mod panes;
 mod restore;
+mod ttl;
 mod unread;
 mod used;
 
@@ -80,7 +83,7 @@ impl Declared {
 
 /// What an operator keeps by the ids of a [`GroupTable`], and what it does with it.
 pub trait ByKey {
-    /// The states, in the order in which they are taken in. Where state has a time to live, each is used by the input of the same number.
+    /// The states, in the order in which they are taken in. Where each state has its own TTL, the input of the same number writes it.
     ///
     /// # Errors
     /// When a type cannot be kept.
@@ -151,10 +154,17 @@ pub trait ByKey {
         Ok(())
     }
 
-    /// The time to live of what a state has of these keys has passed.
+    /// The TTL of a state has passed for these keys. `state` is 0 if one TTL applies to all states.
     fn expire(&mut self, state: usize, ids: &[u32]) {
         let _ = state;
         self.forget(ids);
+    }
+
+    /// Whether a key has rows that still wait to be processed. Its state does not expire while it has. Such a key
+    /// must be [bound](ByKey::is_bound).
+    fn has_pending_rows(&self, id: u32) -> bool {
+        let _ = id;
+        false
     }
 
     /// Nothing happens to a key unless a row comes for it, so that rows may flow before all keys are restored.
@@ -308,17 +318,38 @@ impl<S: ByKey> Keyed<S> {
         Self { held: Held::new(state), share, has_ended: false, layers, unread: None }
     }
 
-    /// Forgets what a state has of keys for which no row has come on its input in this time; 0: never.
+    /// Sets one TTL for all states, or one for each state. Zero disables a TTL.
     #[must_use]
     pub(super) fn living<const N: usize>(mut self, ttl: [Duration; N]) -> Self {
         self.held.used = Used::new(&ttl);
         self
     }
 
-    /// Whether checkpoints can have what has changed, and nothing else. Where state has a time to live, what has passed is not told one by one. What has no
-    /// key is small.
+    /// Whether checkpoints can be incremental. State without a key is small.
     fn has_layers(&self) -> bool {
-        self.held.has_keys() && !self.held.used.ends()
+        self.held.has_keys()
+    }
+
+    /// Makes the next checkpoint a full one.
+    fn end_layers(&mut self) {
+        self.held.state.table_mut().remember_gone(false);
+        self.held.used.forget_gone(u32::MAX);
+        self.layers.end();
+    }
+
+    /// When expired state is dropped next. Sweeps wait for a lazy restore to end.
+    fn next_sweep(&self) -> Option<Timestamp> {
+        self.held.used.ttls.next_sweep().filter(|_| self.unread.is_none())
+    }
+
+    /// Drops expired state, in memory and spilled. Spilled keys expire unread, so no layer could list them as
+    /// gone: the next checkpoint is full, which also frees their space in the checkpoint directory.
+    fn sweep(&mut self, now: Timestamp) {
+        self.end_layers();
+        self.held.used.ttls.sweep(&mut self.held.state, now);
+        if let Some(cold) = &mut self.held.cold {
+            cold.expire(now);
+        }
     }
 
     /// Lets the next checkpoint build on the one that was restored, if that has the state as it would be written now.
@@ -327,7 +358,8 @@ impl<S: ByKey> Keyed<S> {
             let declared = self.held.states.iter().find(|declared| declared.name == entry.name);
             declared.is_none_or(|it| it.fingerprint == entry.fingerprint && it.keys == entry.keys)
         };
-        let parts = restored.read_from().filter(|_| self.has_layers());
+        // With a TTL the first checkpoint is full: the restored one may lack access times.
+        let parts = restored.read_from().filter(|_| self.has_layers() && !self.held.used.ttls.is_enabled());
         let Some(parts) = parts.filter(|parts| parts.entries.iter().all(is_same)) else { return };
         self.layers.restored(parts.clone());
         let turn = self.layers.turn();
@@ -397,6 +429,7 @@ impl<S: ByKey> KeyedStore for Keyed<S> {
             all.push(captured(declared.name, declared.fingerprint.clone(), &declared.keys, rows));
         }
         all.extend(held.rows_on_disk(since)?);
+        all.extend(access_times::capture(held, since)?);
         if let Some(since) = since {
             let schema = gone_schema(&held.states);
             let gone = held.used.gone_since(since);
@@ -461,7 +494,7 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
         // What comes from others is in no checkpoint of this one.
         self.layers.end();
         self.held.state.adopt(context);
-        self.held.used.open(context);
+        self.held.used.ttls.open(&context.clock);
         KeyedShare::reassign(self, context)
     }
 
@@ -476,12 +509,9 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
             self.read(|unread| unread.take_for(&keys, batch.num_rows()))?;
         }
         self.held.on_batch(input, batch, out)?;
-        let Held { state, used, .. } = &mut self.held;
-        let table = state.table_mut();
+        let (table, used) = (self.held.state.table(), &self.held.used);
         if table.count_gone() + used.count_gone() > MOST_GONE.max(table.len()) {
-            table.remember_gone(false);
-            used.forget_gone(u32::MAX);
-            self.layers.end();
+            self.end_layers();
         }
         Ok(())
     }
@@ -510,7 +540,7 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
 
     fn next_processing_time(&self) -> Option<Timestamp> {
         let unread = self.unread.as_ref().map(Unread::due);
-        [self.held.used.next(), self.held.state.next_processing_time(), unread].into_iter().flatten().min()
+        [self.next_sweep(), self.held.state.next_processing_time(), unread].into_iter().flatten().min()
     }
 
     fn on_processing_time(
@@ -521,15 +551,10 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
         let begun = Instant::now();
         self.read(|unread| Ok(Vec::from_iter(unread.take_next())))?;
         self.unread.iter_mut().for_each(|unread| unread.rest(now, begun.elapsed()));
-        let Held { state, states, used, cold } = &mut self.held;
-        for at in 0..states.len() {
-            let expired = used.expired(at, now, || state.table().ids());
-            state.expire(at, &expired);
+        if self.next_sweep().is_some_and(|due| due <= now) {
+            self.sweep(now);
         }
-        if let Some(cold) = cold {
-            cold.expire(now);
-        }
-        state.on_processing_time(now, used, out)
+        self.held.state.on_processing_time(now, &mut self.held.used, out)
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {

@@ -2,7 +2,7 @@
 //!
 //! A checkpoint stores each state of an operator separately, so the rows of one key arrive far apart, and some
 //! operators cannot spill before they have all of them ([`ByKey::is_settled`]). Such state is restored one slice
-//! of key groups at a time.
+//! of key groups at a time. So is state with a TTL, whose access times are looked up in memory.
 //!
 //! Invariant: at the end of a slice every key in it is complete and can be spilled.
 
@@ -11,7 +11,9 @@ use std::ops::{Range, RangeInclusive};
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::state::RestoredState;
+use streamkeeper_dataflow::time::Timestamp;
 
+use super::access_times::AccessTimes;
 use super::{ByKey, Declared, GONE, Held, gone_fingerprint};
 use crate::operators::keys::key_columns;
 
@@ -27,6 +29,10 @@ impl<S: ByKey> Held<S> {
     /// unchanged, so the next incremental checkpoint may leave them out.
     pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let states = self.state.states()?;
+        if let Some(cold) = &mut self.cold {
+            // A key may be spilled before its pending rows are restored, so nothing expires until the next sweep.
+            cold.expire(Timestamp::MIN);
+        }
         self.for_each_slice(restored, |held, slice| held.take_in(&states, slice))?;
         for layer in restored.layers() {
             self.for_each_slice(layer, |held, slice| held.apply_layer(&states, slice))?;
@@ -39,7 +45,7 @@ impl<S: ByKey> Held<S> {
         restored: &RestoredState,
         mut each: impl FnMut(&mut Self, &RestoredState) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        if self.state.is_passive() {
+        if self.state.is_passive() && !self.used.ttls.is_enabled() {
             return each(self, restored);
         }
         let slices = slices(&restored.pieces(), slice_bytes(self.memory()));
@@ -64,15 +70,19 @@ impl<S: ByKey> Held<S> {
 
     /// Adds the rows of a checkpoint without its layers, or those of one layer.
     fn take_in(&mut self, states: &[Declared], restored: &RestoredState) -> OperatorResult<()> {
-        let mut ids = Vec::new();
+        let (access_times, mut ids) = (AccessTimes::read(self, restored)?, Vec::new());
         for (at, declared) in states.iter().enumerate() {
             for rows in declared.read(restored)? {
                 let rows = rows?;
                 let (keys, count) = (key_columns(&rows, &declared.keys)?, rows.num_rows());
                 self.add(at, rows)?;
+                if !self.used.has_turns() && !self.used.ttls.is_enabled() {
+                    continue;
+                }
+                self.state.table().lookup(&keys, count, &mut ids)?;
+                access_times.apply(&mut self.used.ttls, at, &keys, &ids)?;
                 if self.used.has_turns() {
                     // Keys that have changed may have had these ids.
-                    self.state.table().lookup(&keys, count, &mut ids)?;
                     self.used.unchanged(&ids);
                 }
             }

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::OperatorResult;
-use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::ByKey;
-use crate::operators::idle::Idle;
+use super::ttl::Ttls;
 use crate::operators::keys::GroupTable;
 
 /// What a use adds to the heat of a key, of which an eighth is lost whenever keys are put away. So a key that was used three times outlasts those that
@@ -20,8 +19,7 @@ const HOTTEST: u8 = 3 * USE;
 
 /// By key. An operator tells it of the keys of each batch.
 pub struct Used {
-    /// Of each state.
-    idle: Vec<Idle>,
+    pub(super) ttls: Ttls,
     /// By key: how much it was used of late, up to [`HOTTEST`]. Not kept while there is much room.
     heat: Vec<u8>,
     pub(super) is_tight: bool,
@@ -44,14 +42,14 @@ pub(super) struct Mark {
 
 impl Default for Used {
     fn default() -> Self {
-        Self::new(&[Duration::ZERO])
+        Self::new(&[])
     }
 }
 
 impl Used {
     pub(super) fn new(ttl: &[Duration]) -> Self {
         Self {
-            idle: ttl.iter().copied().map(Idle::new).collect(),
+            ttls: Ttls::new(ttl),
             heat: Vec::new(),
             is_tight: false,
             turn: 0,
@@ -60,20 +58,19 @@ impl Used {
         }
     }
 
-    /// Whether anything is forgotten at all.
-    pub(super) fn ends(&self) -> bool {
-        self.idle.iter().any(Idle::ends)
-    }
-
-    pub(super) fn open(&mut self, context: &OperatorContext) {
-        self.idle.iter_mut().for_each(|idle| idle.open(context));
-    }
-
-    /// Rows have come for these keys on an input.
+    /// Rows have come for these keys on an input, and renew their TTL.
     pub(crate) fn touch(&mut self, input: usize, ids: &[u32]) {
-        if let Some(idle) = self.idle.get_mut(input) {
-            idle.touch(ids);
-        }
+        self.renew(input, ids.iter().copied());
+        self.touch_without_renewal(ids);
+    }
+
+    /// Renews the TTL of touched keys whose state an input has written.
+    pub(crate) fn renew(&mut self, input: usize, ids: impl Iterator<Item = u32>) {
+        self.ttls.renew(input, ids);
+    }
+
+    /// Rows have come for these keys, but may be discarded, which does not renew a TTL.
+    pub(crate) fn touch_without_renewal(&mut self, ids: &[u32]) {
         if self.is_tight {
             note(&mut self.heat, ids, |_, heat| (heat + USE).min(HOTTEST));
         }
@@ -84,8 +81,7 @@ impl Used {
 
     /// How much memory it takes.
     pub(super) fn bytes(&self) -> usize {
-        let idle: usize = self.idle.iter().map(Idle::bytes).sum();
-        idle + self.heat.capacity() + self.turns.capacity() * size_of::<u32>()
+        self.ttls.bytes() + self.heat.capacity() + self.turns.capacity() * size_of::<u32>()
     }
 
     /// The last turn in which a key was used.
@@ -141,7 +137,7 @@ impl Used {
     /// What is known of a key, for [`Used::come_back`].
     pub(super) fn mark(&self, state: usize, id: u32) -> Mark {
         Mark {
-            end: self.end_of(state, id),
+            end: self.ttls.expiry(state, id),
             turn: self.turn_of(id),
             heat: self.heat.get(id as usize).copied().unwrap_or_default(),
         }
@@ -172,43 +168,16 @@ impl Used {
     pub(super) fn renumber(&mut self, keys: &Renumbering) {
         keys.apply(&mut self.heat);
         keys.apply(&mut self.turns);
-        self.idle.iter_mut().for_each(|idle| idle.renumber(keys));
-    }
-
-    /// When what a state has of a key is forgotten.
-    pub(super) fn end_of(&self, state: usize, id: u32) -> Timestamp {
-        self.idle.get(state).map_or(Timestamp::MAX, |idle| idle.end_of(id))
+        self.ttls.renumber(keys);
     }
 
     /// Keys come back to the table, maybe under other ids.
     pub(super) fn come_back(&mut self, state: usize, ids: &[u32], marks: &[Mark]) {
-        if let Some(idle) = self.idle.get_mut(state) {
-            idle.come_back(ids.iter().copied().zip(marks.iter().map(|mark| mark.end)));
-        }
+        self.ttls.set_expiries(state, ids.iter().copied().zip(marks.iter().map(|mark| mark.end)));
         note(&mut self.heat, ids, |at, _| marks[at].heat);
         if self.turn > 0 {
             note(&mut self.turns, ids, |at, _| marks[at].turn);
         }
-    }
-
-    /// When there is something to be forgotten.
-    pub(super) fn next(&self) -> Option<Timestamp> {
-        self.idle.iter().filter_map(Idle::next).min()
-    }
-
-    /// Those of `keys` for which the time to live of a state has passed.
-    pub(super) fn expired(
-        &mut self,
-        state: usize,
-        now: Timestamp,
-        keys: impl FnOnce() -> Vec<u32>,
-    ) -> Vec<u32> {
-        self.idle.get_mut(state).map(|idle| idle.expired(now, keys)).unwrap_or_default()
-    }
-
-    /// The time now, if anything is ever forgotten.
-    pub(super) fn now(&self) -> Option<Timestamp> {
-        self.idle.iter().find(|idle| idle.ends()).map(Idle::now)
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::{SortOptions, interleave, take_record_batch};
@@ -81,6 +82,12 @@ impl SortedOver {
             converter: None,
             arrivals: FIRST_ARRIVAL,
         })
+    }
+
+    /// Sets the state TTL of partitions. Zero disables it.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        self.living([ttl])
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, TimestampMillisecondArray, UInt32Array};
 use arrow::compute::{take, take_record_batch};
@@ -149,6 +150,13 @@ impl TimedOver {
             spec,
         })
     }
+
+    /// Sets the state TTL of partitions. Zero disables it. As in Flink it does not apply to a frame that is a
+    /// time interval, whose rows are dropped when the interval has passed.
+    #[must_use]
+    pub fn with_ttl(self, ttl: Duration) -> Self {
+        if matches!(self.held.state.reach, Reach::Time(_)) { self } else { self.living([ttl]) }
+    }
 }
 
 impl Frames {
@@ -174,7 +182,7 @@ impl Frames {
             }
         }
         self.emit(&mut turn, used, out)?;
-        self.expire(now);
+        self.drop_past_frames(now);
         Ok(())
     }
 
@@ -305,7 +313,7 @@ impl Frames {
         Ok(())
     }
 
-    fn expire(&mut self, now: Timestamp) {
+    fn drop_past_frames(&mut self, now: Timestamp) {
         while let Some((_, key)) = self.expiring.first().copied().filter(|(time, _)| *time <= now) {
             self.expiring.pop_first();
             let held = std::mem::take(&mut self.frames[key as usize]);
@@ -502,9 +510,13 @@ impl ByKey for Frames {
         self.rows.compact()
     }
 
+    fn has_pending_rows(&self, id: u32) -> bool {
+        self.waits[id as usize] > 0
+    }
+
     /// By processing time nobody wakes what is to be forgotten.
     fn is_bound(&self, id: u32) -> bool {
-        self.stamps || self.waits[id as usize] > 0
+        self.stamps || self.has_pending_rows(id)
     }
 
     fn due(&self, id: u32) -> Timestamp {

@@ -1,0 +1,200 @@
+//! State TTL: `table.exec.state.ttl` and the `STATE_TTL` hint.
+//!
+//! As in Flink, the TTL is in processing time, a write renews it, and expiry emits nothing. Expired state is
+//! dropped when the next row of its key arrives, or by a periodic sweep.
+//!
+//! Invariants: no row sees expired state. A key with [pending rows](ByKey::has_pending_rows) does not expire.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::renumbering::Renumbering;
+use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
+
+use super::ByKey;
+use crate::operators::keys::{NO_GROUP, key_columns};
+
+const SWEEPS_PER_TTL: i64 = 4;
+
+/// The TTLs of an operator: either one for all its states, or one for each state.
+pub(super) struct Ttls {
+    ttls: Vec<Ttl>,
+    clock: Arc<dyn Clock>,
+}
+
+/// One TTL, and the access time of each key in memory.
+struct Ttl {
+    /// 0: state never expires.
+    millis: i64,
+    /// By key id.
+    accessed: Vec<Timestamp>,
+    /// The access time of ids that have not been written yet.
+    opened: Timestamp,
+    next_sweep: Timestamp,
+}
+
+impl Ttl {
+    fn is_enabled(&self) -> bool {
+        self.millis > 0
+    }
+
+    fn accessed(&self, id: u32) -> Timestamp {
+        self.accessed.get(id as usize).copied().unwrap_or(self.opened)
+    }
+
+    fn expiry(&self, id: u32) -> Timestamp {
+        self.accessed(id).saturating_add(self.millis)
+    }
+
+    fn set(&mut self, id: u32, time: Timestamp) {
+        if let Some(accessed) = self.accessed.get_mut(id as usize) {
+            *accessed = time;
+        } else if id != NO_GROUP {
+            self.accessed.resize(id as usize, self.opened);
+            self.accessed.push(time);
+        }
+    }
+
+    /// Drops the expired state of those `ids`. `index` is the position of this TTL. An id may be repeated.
+    fn expire(&mut self, index: usize, state: &mut impl ByKey, ids: &[u32], now: Timestamp) {
+        let mut expired = Vec::new();
+        for &id in ids {
+            if id != NO_GROUP && self.expiry(id) <= now {
+                // A key with pending rows starts a new period, as in Flink. Others are not found twice.
+                self.set(id, now);
+                expired.extend((!state.has_pending_rows(id)).then_some(id));
+            }
+        }
+        if !expired.is_empty() {
+            state.expire(index, &expired);
+        }
+    }
+}
+
+impl Ttls {
+    pub(super) fn new(ttls: &[Duration]) -> Self {
+        let ttl = |ttl: &Duration| Ttl {
+            millis: ttl.as_millis().min(i64::MAX as u128 / 2) as i64,
+            accessed: Vec::new(),
+            opened: 0,
+            next_sweep: Timestamp::MAX,
+        };
+        Self { ttls: ttls.iter().map(ttl).collect(), clock: Arc::new(SystemClock) }
+    }
+
+    /// Whether any state expires.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.ttls.iter().any(Ttl::is_enabled)
+    }
+
+    /// The position and the milliseconds of each TTL that is enabled.
+    pub(super) fn enabled(&self) -> impl Iterator<Item = (usize, i64)> {
+        self.ttls
+            .iter()
+            .enumerate()
+            .filter(|(_, ttl)| ttl.is_enabled())
+            .map(|(index, ttl)| (index, ttl.millis))
+    }
+
+    /// The position of the TTL that applies to a state, if that is enabled.
+    pub(super) fn index_of(&self, state: usize) -> Option<usize> {
+        let index = state.min(self.ttls.len().checked_sub(1)?);
+        self.ttls[index].is_enabled().then_some(index)
+    }
+
+    /// The subtask starts or is reassigned. A sweep that is already scheduled is not postponed.
+    pub(super) fn open(&mut self, clock: &Arc<dyn Clock>) {
+        self.clock = Arc::clone(clock);
+        for ttl in self.ttls.iter_mut().filter(|ttl| ttl.is_enabled()) {
+            ttl.opened = clock.now_ms();
+            ttl.next_sweep = ttl.next_sweep.min(ttl.opened.saturating_add(ttl.millis));
+        }
+    }
+
+    /// A state was written for these keys.
+    pub(super) fn renew(&mut self, state: usize, ids: impl Iterator<Item = u32>) {
+        let Some(index) = self.index_of(state) else { return };
+        let (ttl, now) = (&mut self.ttls[index], self.clock.now_ms());
+        ids.for_each(|id| ttl.set(id, now));
+    }
+
+    /// Sets the access times of restored keys. A key without one counts as written now.
+    pub(super) fn restore(&mut self, index: usize, keys: impl Iterator<Item = (u32, Option<Timestamp>)>) {
+        let (ttl, now) = (&mut self.ttls[index], self.clock.now_ms());
+        for (id, time) in keys {
+            let time = time.unwrap_or(now);
+            ttl.set(id, time);
+            ttl.next_sweep = ttl.next_sweep.min(time.saturating_add(ttl.millis));
+        }
+    }
+
+    /// When a key was last written, for the TTL at `index`.
+    pub(super) fn accessed(&self, index: usize, id: u32) -> Timestamp {
+        self.ttls[index].accessed(id)
+    }
+
+    /// When a state of a key expires, unless it is written before.
+    pub(super) fn expiry(&self, state: usize, id: u32) -> Timestamp {
+        self.index_of(state).map_or(Timestamp::MAX, |index| self.ttls[index].expiry(id))
+    }
+
+    /// The inverse of [`Ttls::expiry`], for keys that return to memory.
+    pub(super) fn set_expiries(&mut self, state: usize, keys: impl Iterator<Item = (u32, Timestamp)>) {
+        let Some(index) = self.index_of(state) else { return };
+        let ttl = &mut self.ttls[index];
+        keys.for_each(|(id, expiry)| ttl.set(id, expiry.saturating_sub(ttl.millis)));
+    }
+
+    /// Drops the expired state of the keys of a batch, which must be in memory.
+    pub(super) fn expire_keys_of(
+        &mut self,
+        state: &mut impl ByKey,
+        input: usize,
+        batch: &RecordBatch,
+    ) -> OperatorResult<()> {
+        if !self.is_enabled() {
+            return Ok(());
+        }
+        let (keys, now) = (key_columns(batch, state.key_columns(input))?, self.clock.now_ms());
+        let mut ids = Vec::new();
+        let mut looked_up_with = None;
+        for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| ttl.is_enabled()) {
+            // The TTL before may have removed keys, whose ids are then invalid.
+            if looked_up_with.replace(state.table().len()) != Some(state.table().len()) {
+                state.table().lookup(&keys, batch.num_rows(), &mut ids)?;
+            }
+            ttl.expire(index, state, &ids, now);
+        }
+        Ok(())
+    }
+
+    /// When the next sweep is due.
+    pub(super) fn next_sweep(&self) -> Option<Timestamp> {
+        self.ttls.iter().filter(|ttl| ttl.is_enabled()).map(|ttl| ttl.next_sweep).min()
+    }
+
+    /// Drops the expired state in memory, for each TTL whose sweep is due.
+    pub(super) fn sweep(&mut self, state: &mut impl ByKey, now: Timestamp) {
+        let is_due = |ttl: &Ttl| ttl.is_enabled() && ttl.next_sweep <= now;
+        for (index, ttl) in self.ttls.iter_mut().enumerate().filter(|(_, ttl)| is_due(ttl)) {
+            ttl.next_sweep = now.saturating_add((ttl.millis / SWEEPS_PER_TTL).max(1));
+            let ids = state.table().ids();
+            ttl.expire(index, state, &ids, now);
+        }
+    }
+
+    /// The memory of the access times, with the copy that a checkpoint makes of them.
+    pub(super) fn bytes(&self) -> usize {
+        let bytes = |ttl: &Ttl| {
+            ttl.accessed.capacity() * size_of::<Timestamp>()
+                + ttl.accessed.len() * size_of::<(u64, Timestamp)>()
+        };
+        self.ttls.iter().map(bytes).sum()
+    }
+
+    pub(super) fn renumber(&mut self, keys: &Renumbering) {
+        self.ttls.iter_mut().for_each(|ttl| keys.apply(&mut ttl.accessed));
+    }
+}

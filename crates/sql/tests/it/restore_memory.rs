@@ -1,0 +1,66 @@
+//! Operators whose keys span several states restore within their memory budget, and lose nothing by it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_connectors::schema::Field;
+use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_sql::operators::harness::{Harness, batch};
+use streamkeeper_sql::operators::match_recognize::MatchRecognize;
+use streamkeeper_sql::operators::over::timed::TimedOver;
+use streamkeeper_sql::operators::spec::{Bound, Frame};
+
+use crate::join_support::{at, lines, sorted};
+use crate::{match_recognize, over};
+
+const KEYS: usize = 3_000;
+const BUDGET: usize = 512 << 10;
+
+/// Every key gets two rows, is restored, and gets a third. `values` are the columns after the key and the time.
+fn check<O>(columns: &[Field], values: [&str; 3], make: impl Fn() -> O)
+where
+    O: Operator<RecordBatch, RecordBatch> + 'static,
+{
+    let round = |operator: &mut Harness, round: usize, every: usize| {
+        let time = 1 + round as i64;
+        let row = |key| format!("{key:0>500}|{}|{}", at(time), values[round]);
+        let rows: Vec<String> = (0..KEYS).step_by(every).map(row).collect();
+        operator.push(0, batch(columns, false, &lines(&rows)).unwrap()).unwrap();
+        operator.watermark(time).unwrap();
+    };
+    let mut running = Harness::open(make()).unwrap();
+    round(&mut running, 0, 1);
+    running.checkpoint(true).unwrap();
+    round(&mut running, 1, 1);
+    let states = [running.snapshot().unwrap(), running.checkpoint(true).unwrap()];
+    assert!(states[1].iter().any(|segment| segment.layer > 0));
+    running.take_batches();
+    round(&mut running, 2, 10);
+    let expected = sorted(running.take());
+    assert!(!expected.is_empty());
+    for state in states {
+        let bytes: usize =
+            state.iter().flat_map(|segment| &segment.frames).map(|(_, bytes)| bytes.len()).sum();
+        let memory = Arc::new(StateMemory::new(BUDGET, std::env::temp_dir()));
+        let mut restored = Harness::restore_within(memory.clone(), make(), &state, 0, 1).unwrap();
+        assert!(bytes > 8 * BUDGET && memory.used() < 3 * BUDGET, "{} bytes for {bytes}", memory.used());
+        round(&mut restored, 2, 10);
+        assert_eq!(sorted(restored.take()), expected);
+    }
+}
+
+#[test]
+fn over() {
+    let spec = over::spec(Some(1), Frame { rows: true, start: Bound::Offset(-1), end: Bound::Offset(0) });
+    for ttl in [Duration::ZERO, Duration::from_secs(60)] {
+        check(&over::columns(), ["1|1", "2|2", "4|3"], || TimedOver::new(spec.clone()).with_ttl(ttl));
+    }
+}
+
+#[test]
+fn match_recognize() {
+    let values = ["true|false|false", "false|true|false", "false|false|true"];
+    check(&match_recognize::columns(), values, || MatchRecognize::new(match_recognize::spec()));
+}

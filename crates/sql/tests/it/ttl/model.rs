@@ -1,0 +1,273 @@
+//! Every operator with a TTL against a model, through sweeps, spilling, checkpoints, restarts and rescales.
+//!
+//! The model logs the rows of each key and drops them from the log when their TTL has passed. For a new row, the
+//! operator must emit what an operator without a TTL emits after replaying that log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
+use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::state::StateSegment;
+use streamkeeper_dataflow::time::{Clock, ManualClock};
+use streamkeeper_sql::operators::conflict::Conflicts;
+use streamkeeper_sql::operators::first_rows::FirstRows;
+use streamkeeper_sql::operators::harness::{Harness, batch};
+use streamkeeper_sql::operators::join::RegularJoin;
+use streamkeeper_sql::operators::keys::HashKeys;
+use streamkeeper_sql::operators::normalize::Normalize;
+use streamkeeper_sql::operators::over::sorted::SortedOver;
+use streamkeeper_sql::operators::rank::{Rank, RankSpec};
+use streamkeeper_sql::operators::spec::{Bound, Frame, JoinKind, RegularJoinSpec, SortKey};
+use streamkeeper_sql::parser::OnConflict;
+
+use super::{TTL, TTL_MS, counts, join, temporal_join, timed_over};
+use crate::join_support::{Random, at, lines, sorted};
+use crate::over::{self, columns};
+use crate::rank;
+
+const SEEDS: u64 = 2;
+const STEPS: i64 = 90;
+const KEYS: u64 = 40;
+
+/// Which rows renew the TTL of what.
+#[derive(Clone, Copy, PartialEq)]
+enum Renewal {
+    /// Every row renews all state of its key.
+    EveryRow,
+    /// Only a row that is emitted does.
+    EmittedRows,
+    /// Every row renews the state of its input. The second input has twice the TTL of the first.
+    ByInput,
+}
+
+#[derive(Clone, Copy)]
+struct Case {
+    inputs: u64,
+    changelog: bool,
+    renewal: Renewal,
+}
+
+const PLAIN: Case = Case { inputs: 1, changelog: false, renewal: Renewal::EveryRow };
+
+/// The rows of a key whose state has not expired, and when each of its TTLs was renewed.
+#[derive(Default)]
+struct Log {
+    /// The step, which is also the event time; the input; the row.
+    rows: Vec<(i64, usize, RecordBatch)>,
+    renewed: [i64; 2],
+}
+
+impl Log {
+    /// What an operator without a TTL emits for the next row. Also returns whether any state had expired.
+    fn next(
+        &mut self,
+        case: Case,
+        mut operator: Harness,
+        now: i64,
+        row: (i64, usize, RecordBatch),
+    ) -> (Vec<String>, bool) {
+        let ttl_of = |input: usize| if case.renewal == Renewal::ByInput { input } else { 0 };
+        let (renewed, before, ttl) = (self.renewed, self.rows.len(), ttl_of(row.1));
+        self.rows
+            .retain(|(_, input, _)| now < renewed[ttl_of(*input)] + TTL_MS * (1 + ttl_of(*input) as i64));
+        let has_expired = self.rows.len() < before;
+        self.rows.push(row);
+        let mut emitted = Vec::new();
+        for (step, input, row) in &self.rows {
+            operator.push(*input, row.clone()).unwrap();
+            operator.watermark(*step).unwrap();
+            emitted = operator.take();
+        }
+        if case.renewal != Renewal::EmittedRows || !emitted.is_empty() {
+            self.renewed[ttl] = now;
+        }
+        (emitted, has_expired)
+    }
+}
+
+/// The subtasks of the operator under test.
+struct Job<F> {
+    make: F,
+    clock: Arc<ManualClock>,
+    memory: Arc<StateMemory>,
+    tasks: Vec<Harness>,
+}
+
+impl<O: Operator<RecordBatch, RecordBatch> + 'static, F: Fn(Duration) -> O> Job<F> {
+    /// Restarts from `state`. With `reassigns`, the subtasks that exist keep their key groups instead.
+    fn restart(&mut self, state: &[StateSegment], parallelism: usize, reassigns: bool) {
+        self.tasks.truncate(if reassigns { parallelism } else { 0 });
+        for (subtask, task) in self.tasks.iter_mut().enumerate() {
+            task.reassign(state, subtask, parallelism).unwrap();
+        }
+        for subtask in self.tasks.len()..parallelism {
+            let (clock, memory, operator) = (self.clock.clone(), self.memory.clone(), (self.make)(TTL));
+            let task = Harness::restore_with_clock(clock, memory, operator, state, subtask, parallelism);
+            self.tasks.push(task.unwrap());
+        }
+    }
+
+    fn checkpoint(&mut self, completes: bool) -> Vec<StateSegment> {
+        self.tasks.iter_mut().flat_map(|task| task.checkpoint(completes).unwrap()).collect()
+    }
+
+    fn fire_timers(&mut self) {
+        let now = self.clock.now_ms();
+        for task in &mut self.tasks {
+            if task.next_processing_time().is_some_and(|due| due <= now) {
+                task.processing_time(now).unwrap();
+            }
+        }
+    }
+
+    /// Processes rows and then a watermark, and returns the output.
+    fn process(&mut self, input: usize, rows: RecordBatch, watermark: i64) -> Vec<String> {
+        let (mut hashes, parallelism) = (Vec::new(), self.tasks.len());
+        HashKeys::new(vec![0]).hash(&rows, &mut hashes).unwrap();
+        let groups = hashes.iter().map(|hash| key_group(*hash, DEFAULT_MAX_PARALLELISM));
+        let targets: Vec<u32> =
+            groups.map(|group| subtask_of(group, parallelism, DEFAULT_MAX_PARALLELISM) as u32).collect();
+        let mut emitted = Vec::new();
+        for (task, rows) in self.tasks.iter_mut().zip(rows.partition(&targets, parallelism)) {
+            rows.into_iter().for_each(|rows| task.push(input, rows).unwrap());
+            task.watermark(watermark).unwrap();
+            emitted.extend(task.take());
+        }
+        emitted
+    }
+}
+
+fn check<O: Operator<RecordBatch, RecordBatch> + 'static>(case: Case, make: impl Fn(Duration) -> O) {
+    let (mut expired, mut incremental) = (0, 0);
+    for seed in 0..SEEDS {
+        let random = &mut Random(seed);
+        // With one byte, keys are spilled whenever they can be, and restores are lazy.
+        let memory = StateMemory::new([usize::MAX, 1][seed as usize % 2], std::env::temp_dir()).into();
+        let clock = Arc::new(ManualClock::new(1_000_000));
+        let mut job = Job { make: &make, clock: clock.clone(), memory, tasks: Vec::new() };
+        job.restart(&[], 1, false);
+        let mut logs = BTreeMap::<u64, Log>::new();
+        for step in 1..=STEPS {
+            // Multiples of 100 often hit the very millisecond of an expiry.
+            let now = clock.now_ms() + 100 * random.below(7) as i64;
+            clock.set(now);
+            if random.below(2) == 0 {
+                job.fire_timers();
+            }
+            let (input, first) = (random.below(case.inputs) as usize, random.below(KEYS));
+            let (mut rows, mut expected) = (Vec::new(), Vec::new());
+            for key in (first..=first + random.below(4)).map(|key| key % KEYS) {
+                let kind = if case.changelog { "+U|" } else { "" };
+                let row = format!("{kind}k{key}|{}|{}|{step}", at(step), random.below(9));
+                let entry = (step, input, batch(&columns(), case.changelog, &[&row]).unwrap());
+                let reference = Harness::open(make(Duration::ZERO)).unwrap();
+                let (emitted, has_expired) = logs.entry(key).or_default().next(case, reference, now, entry);
+                expected.extend(emitted);
+                expired += u32::from(has_expired);
+                rows.push(row);
+            }
+            let emitted = job.process(input, batch(&columns(), case.changelog, &lines(&rows)).unwrap(), step);
+            assert_eq!(sorted(emitted), sorted(expected), "seed {seed}, step {step}");
+            let parallelism = 1 + random.below(2) as usize;
+            match random.below(20) {
+                0 => {
+                    let state: Vec<_> =
+                        job.tasks.iter_mut().flat_map(|task| task.snapshot().unwrap()).collect();
+                    job.restart(&state, parallelism, true);
+                }
+                1..=2 => {
+                    let state = job.checkpoint(true);
+                    incremental += u32::from(state.iter().any(|segment| segment.layer > 0));
+                    job.restart(&state, parallelism, false);
+                }
+                3..=12 => drop(job.checkpoint(random.below(4) > 0)),
+                _ => {}
+            }
+        }
+        // Restarts that come more often than the TTL must not keep idle keys alive.
+        let mut state = job.checkpoint(true);
+        for _ in 0..4 {
+            clock.set(clock.now_ms() + TTL_MS / 2);
+            job.restart(&state, 1, false);
+            // This checkpoint completes a lazy restore.
+            job.checkpoint(true);
+            job.fire_timers();
+            state = job.checkpoint(true);
+        }
+        state.retain(|segment| segment.name != "watermark");
+        assert_eq!(state.iter().map(|segment| segment.frames.len()).sum::<usize>(), 0, "seed {seed}");
+    }
+    assert!(expired > 30 && incremental > 0, "{expired} expiries, {incremental} incremental restores");
+}
+
+#[test]
+fn aggregation() {
+    check(PLAIN, counts);
+}
+
+#[test]
+fn regular_join() {
+    let (join, changelog) = (join(JoinKind::Inner), false);
+    let spec = RegularJoinSpec {
+        join,
+        left_changelog: changelog,
+        right_changelog: changelog,
+        output_changelog: changelog,
+    };
+    let case = Case { inputs: 2, renewal: Renewal::ByInput, ..PLAIN };
+    check(case, |ttl| RegularJoin::new(spec.clone()).with_ttl([ttl, 2 * ttl]));
+}
+
+#[test]
+fn temporal_join_versions() {
+    check(Case { inputs: 2, ..PLAIN }, temporal_join);
+}
+
+#[test]
+fn top_n_and_deduplication() {
+    let by_value = vec![SortKey { column: 2, descending: true, nulls_first: false }];
+    for (order, last, newest_first) in [(by_value, 2, false), (Vec::new(), 1, false), (Vec::new(), 1, true)] {
+        let top = rank::top(1, last, false, newest_first, false);
+        let spec = RankSpec { input: columns(), output: columns(), order, ..top };
+        check(Case { renewal: Renewal::EmittedRows, ..PLAIN }, |ttl| Rank::new(spec.clone()).with_ttl(ttl));
+    }
+}
+
+#[test]
+fn first_row_by_event_time() {
+    let case = Case { renewal: Renewal::EmittedRows, ..PLAIN };
+    check(case, |ttl| FirstRows::new(columns(), vec![0], 1).with_ttl(ttl));
+}
+
+#[test]
+fn over_by_time() {
+    for by_event_time in [true, false] {
+        for start in [Bound::Unbounded, Bound::Offset(-2)] {
+            check(PLAIN, |ttl| timed_over(by_event_time, true, start, ttl));
+        }
+    }
+}
+
+#[test]
+fn over_by_another_column() {
+    let spec = over::spec(None, Frame { rows: false, start: Bound::Unbounded, end: Bound::Offset(0) });
+    let order = SortKey { column: 2, descending: false, nulls_first: true };
+    check(PLAIN, |ttl| SortedOver::new(&spec, order, false).with_ttl(ttl));
+}
+
+#[test]
+fn changelog_normalize() {
+    check(Case { changelog: true, ..PLAIN }, |ttl| Normalize::new(columns(), vec![0], ttl));
+}
+
+#[test]
+fn sink_materializer() {
+    for does in [OnConflict::Deduplicate, OnConflict::Nothing] {
+        check(PLAIN, |ttl| Conflicts::new(&columns(), &[0], does).with_ttl(ttl));
+    }
+}

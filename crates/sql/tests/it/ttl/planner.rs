@@ -1,0 +1,81 @@
+//! Which queries have a TTL. The expectations are those of Flink 2.3's `StreamExec*` nodes.
+
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::job::{self, new_lineage};
+use streamkeeper_sql::config;
+use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::session::{Session, StatementResult};
+
+use crate::session::run_job_on;
+
+const SETUP: &str = "
+SET 'table.exec.state.ttl' = '1 d';
+CREATE TABLE a (k BIGINT, n AS k + 1, p AS PROCTIME(), ts AS TO_TIMESTAMP_LTZ(k, 3), WATERMARK FOR ts AS ts) WITH (
+  'connector' = 'datagen', 'fields.k.kind' = 'sequence', 'fields.k.start' = '1', 'fields.k.end' = '3');
+CREATE VIEW versions AS
+  SELECT k, n, ts FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY k ORDER BY ts DESC) rn FROM a) WHERE rn = 1;
+CREATE TABLE o (k BIGINT, n BIGINT) WITH ('connector' = 'blackhole');
+CREATE TABLE keyed (k BIGINT, n BIGINT, PRIMARY KEY (k) NOT ENFORCED) WITH ('connector' = 'blackhole');
+";
+
+/// Runs a job, and returns the states that have access times in its final checkpoint.
+fn states_with_ttl(statements: &str) -> String {
+    let (directory, lineage) = (tempfile::tempdir().unwrap(), new_lineage());
+    let (mut session, text) = (Session::new(config::new()), format!("{SETUP} {statements}"));
+    for statement in parse_script(&text).unwrap() {
+        let result = session.execute(&statement.node).unwrap_or_else(|e| panic!("{}", e.render(&text, None)));
+        if let StatementResult::Job(job) = result {
+            let storage = CheckpointStorage::directory(directory.path(), &lineage).unwrap();
+            run_job_on(*job, storage, lineage.clone());
+        }
+    }
+    let (_, manifest) = job::open(directory.path()).unwrap();
+    let mut names: Vec<&str> =
+        manifest.states.iter().filter_map(|state| state.name.strip_suffix("-access-times")).collect();
+    names.sort_unstable();
+    names.dedup();
+    names.join(" ")
+}
+
+const JOIN: &str = "a.k, b.n FROM a JOIN a b ON a.k = b.n";
+
+#[test]
+fn the_ttl_applies_where_flink_applies_it() {
+    let first = |order: &str| {
+        format!(
+            "k, n FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY k ORDER BY {order}) rn FROM a) WHERE rn = 1"
+        )
+    };
+    let over = |window: &str| format!("k, SUM(n) OVER (PARTITION BY k ORDER BY {window}) FROM a");
+    let queries = [
+        ("k, COUNT(*) FROM a GROUP BY k".to_owned(), "accState"),
+        (JOIN.to_owned(), "left right"),
+        (format!("/*+ STATE_TTL('a' = '0') */ {JOIN}"), "right"),
+        (first("p"), "rank"),
+        (first("ts DESC"), "rank"),
+        (first("ts"), "first-rows-given"),
+        (over("ts"), "over-accumulators"),
+        (over("p"), "over-accumulators"),
+        (over("ts ROWS BETWEEN 2 PRECEDING AND CURRENT ROW"), "over-accumulators"),
+        (over("n"), "over-sorted"),
+        ("a.k, v.n FROM a JOIN versions FOR SYSTEM_TIME AS OF a.ts v ON a.k = v.k".to_owned(), "versions"),
+        (
+            "k, n FROM a MATCH_RECOGNIZE (PARTITION BY k ORDER BY p MEASURES A.n AS n PATTERN (A B) DEFINE B AS B.n > 0)"
+                .to_owned(),
+            "",
+        ),
+    ];
+    for (query, expected) in queries {
+        assert_eq!(states_with_ttl(&format!("INSERT INTO o SELECT {query}")), expected, "{query}");
+    }
+    assert_eq!(
+        states_with_ttl("INSERT INTO keyed SELECT k, n FROM a ON CONFLICT DO DEDUPLICATE"),
+        "on-conflict"
+    );
+}
+
+#[test]
+fn nothing_expires_in_batch_mode() {
+    let batch = "SET 'execution.runtime-mode' = 'batch'; INSERT INTO o SELECT /*+ STATE_TTL('a' = '1h') */";
+    assert_eq!(states_with_ttl(&format!("{batch} {JOIN}")), "");
+}
