@@ -133,8 +133,8 @@ impl Rank {
         })
     }
 
-    /// Sets the state TTL of partitions. Zero disables it. As in Flink, a row that is discarded because it ranks
-    /// too low, such as a duplicate, does not renew it.
+    /// Sets the state TTL of partitions. Zero disables it. As in Flink, a row that is discarded because it
+    /// ranks too low, such as a duplicate, does not renew it.
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
         self.living([ttl])

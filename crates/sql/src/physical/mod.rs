@@ -126,8 +126,8 @@ pub(crate) struct PhysicalConfig {
 }
 
 impl PhysicalConfig {
-    /// The state TTL of an operator, given its `STATE_TTL` hint. Zero disables it: as in Flink, nothing expires in
-    /// batch mode.
+    /// The state TTL of an operator, given its `STATE_TTL` hint. Zero disables it: as in Flink, nothing
+    /// expires in batch mode.
     fn ttl(&self, hint: Option<Duration>) -> Duration {
         if self.batch { Duration::ZERO } else { hint.unwrap_or(self.state_ttl) }
     }

@@ -18,7 +18,8 @@ use crate::{match_recognize, over};
 const KEYS: usize = 3_000;
 const BUDGET: usize = 512 << 10;
 
-/// Every key gets two rows, is restored, and gets a third. `values` are the columns after the key and the time.
+/// Every key gets two rows, is restored, and gets a third. `values` are the columns after the key and the
+/// time.
 fn check<O>(columns: &[Field], values: [&str; 3], make: impl Fn() -> O)
 where
     O: Operator<RecordBatch, RecordBatch> + 'static,

@@ -58,7 +58,8 @@ pub(super) fn print_rows(
         let mut own = Vec::new();
         for entry in entries.iter().filter(|entry| entry.layer == *layer) {
             let is_meant = entry.name == name;
-            // Other states matter only for their keys. Watermarks and access times are not rows, and have none.
+            // Other states matter only for their keys. Watermarks and access times are not rows, and have
+            // none.
             if !is_meant && (*layer == 0 || entry.keys.is_empty()) {
                 continue;
             }

@@ -222,7 +222,8 @@ impl Versions {
         self.by_key[key as usize].is_empty()
     }
 
-    /// Whether a key has several versions, not counting superseded ones that are retained only for retractions.
+    /// Whether a key has several versions, not counting superseded ones that are retained only for
+    /// retractions.
     pub(crate) fn has_several_current(&self, key: u32) -> bool {
         matches!(&self.by_key[key as usize][..], [.., older, _] if older.marks.until == Timestamp::MAX)
     }

@@ -1,9 +1,10 @@
 //! The access times of keys with a [TTL](super::ttl), as checkpoints store them.
 //!
-//! Each TTL has a keyed state of its own, so the operator's rows are stored alike with and without a TTL, and a
-//! release that does not know access times ignores them. An entry is the [`place`] of a key and its access time,
-//! 8 bytes each, big endian. Keys that share a place all get the latest of their times: none expires early. The
-//! time of access is stored instead of the time of expiry, so that a changed TTL applies to restored keys too.
+//! Each TTL has a keyed state of its own, so the operator's rows are stored alike with and without a TTL, and
+//! a release that does not know access times ignores them. An entry is the [`place`] of a key and its access
+//! time, 8 bytes each, big endian. Keys that share a place all get the latest of their times: none expires
+//! early. The time of access is stored instead of the time of expiry, so that a changed TTL applies to
+//! restored keys too.
 //!
 //! Invariant: the access time of a key is in the same layer of a checkpoint as its rows.
 
@@ -126,7 +127,8 @@ pub(super) struct AccessTimes {
 }
 
 impl AccessTimes {
-    /// Reads them for each enabled TTL. A checkpoint has none if it was taken without a TTL, or by an older release.
+    /// Reads them for each enabled TTL. A checkpoint has none if it was taken without a TTL, or by an older
+    /// release.
     pub(super) fn read(held: &Held<impl ByKey>, restored: &RestoredState) -> OperatorResult<Self> {
         let mut read = Self { times: Vec::new(), max_parallelism: held.max_parallelism };
         for (index, _) in held.used.ttls.enabled() {

@@ -58,7 +58,8 @@ pub(super) struct Cold {
     copied: f64,
     /// No keys are put away before: the disk may have room again by then, or more keys may be free to go.
     rests_until: Option<Instant>,
-    /// Rows whose TTL ended by this time are gone. It moves only with a sweep, after which a checkpoint is full.
+    /// Rows whose TTL ended by this time are gone. It moves only with a sweep, after which a checkpoint is
+    /// full.
     expired_until: Timestamp,
 }
 

@@ -83,7 +83,8 @@ impl Declared {
 
 /// What an operator keeps by the ids of a [`GroupTable`], and what it does with it.
 pub trait ByKey {
-    /// The states, in the order in which they are taken in. Where each state has its own TTL, the input of the same number writes it.
+    /// The states, in the order in which they are taken in. Where each state has its own TTL, the input of
+    /// the same number writes it.
     ///
     /// # Errors
     /// When a type cannot be kept.
@@ -160,8 +161,8 @@ pub trait ByKey {
         self.forget(ids);
     }
 
-    /// Whether a key has rows that still wait to be processed. Its state does not expire while it has. Such a key
-    /// must be [bound](ByKey::is_bound).
+    /// Whether a key has rows that still wait to be processed. Its state does not expire while it has. Such a
+    /// key must be [bound](ByKey::is_bound).
     fn has_pending_rows(&self, id: u32) -> bool {
         let _ = id;
         false

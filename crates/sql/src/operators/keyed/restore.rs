@@ -1,8 +1,8 @@
 //! Restores keyed state within the memory budget.
 //!
-//! A checkpoint stores each state of an operator separately, so the rows of one key arrive far apart, and some
-//! operators cannot spill before they have all of them ([`ByKey::is_settled`]). Such state is restored one slice
-//! of key groups at a time. So is state with a TTL, whose access times are looked up in memory.
+//! A checkpoint stores each state of an operator separately, so the rows of one key arrive far apart, and
+//! some operators cannot spill before they have all of them ([`ByKey::is_settled`]). Such state is restored
+//! one slice of key groups at a time. So is state with a TTL, whose access times are looked up in memory.
 //!
 //! Invariant: at the end of a slice every key in it is complete and can be spilled.
 
@@ -30,7 +30,8 @@ impl<S: ByKey> Held<S> {
     pub(super) fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let states = self.state.states()?;
         if let Some(cold) = &mut self.cold {
-            // A key may be spilled before its pending rows are restored, so nothing expires until the next sweep.
+            // A key may be spilled before its pending rows are restored, so nothing expires until the next
+            // sweep.
             cold.expire(Timestamp::MIN);
         }
         self.for_each_slice(restored, |held, slice| held.take_in(&states, slice))?;
@@ -96,8 +97,8 @@ fn slice_bytes(budget: usize) -> u64 {
     (budget / CONCURRENT_RESTORES).max((budget / 4).clamp(MIN_SLICE_BYTES, EFFICIENT_SLICE_BYTES)) as u64
 }
 
-/// Splits the key groups of `pieces` into consecutive ranges of at most `max_bytes`, or of one key group where
-/// that is larger. The bytes of a piece are taken to be spread evenly over its key groups.
+/// Splits the key groups of `pieces` into consecutive ranges of at most `max_bytes`, or of one key group
+/// where that is larger. The bytes of a piece are taken to be spread evenly over its key groups.
 fn slices(pieces: &[(RangeInclusive<u16>, u64)], max_bytes: u64) -> Vec<Range<u16>> {
     let end = pieces.iter().map(|(groups, _)| usize::from(*groups.end()) + 1).max().unwrap_or(0);
     let mut sizes = vec![None; end];

@@ -1,7 +1,7 @@
 //! Every operator with a TTL against a model, through sweeps, spilling, checkpoints, restarts and rescales.
 //!
-//! The model logs the rows of each key and drops them from the log when their TTL has passed. For a new row, the
-//! operator must emit what an operator without a TTL emits after replaying that log.
+//! The model logs the rows of each key and drops them from the log when their TTL has passed. For a new row,
+//! the operator must emit what an operator without a TTL emits after replaying that log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
