@@ -2,6 +2,7 @@
 
 use arrow::buffer::Buffer;
 
+use crate::codec::{self, Codec};
 use crate::error::OperatorError;
 use crate::time::Timestamp;
 
@@ -168,13 +169,13 @@ where
     }
 
     fn encode(&self, into: &mut Vec<u8>) -> Result<(), OperatorError> {
-        *into = postcard::to_extend(self, std::mem::take(into))
-            .map_err(|e| OperatorError::fatal(format!("cannot encode a batch of records: {e}")))?;
-        Ok(())
+        Codec::of::<Self>()
+            .encode(self, into)
+            .map_err(|e| OperatorError::fatal(format!("cannot encode a batch of records: {e}")))
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, OperatorError> {
-        let records: Self = postcard::from_bytes(bytes)
+        let (records, _) = codec::decode::<Self>(bytes)
             .map_err(|e| OperatorError::fatal(format!("cannot decode a batch of records: {e}")))?;
         if records.values.len() != records.timestamps.len() {
             return Err(OperatorError::fatal("a decoded batch has other numbers of values and timestamps"));

@@ -20,6 +20,8 @@ pub mod calls;
 mod chain;
 pub mod channel;
 pub mod checkpoint;
+#[doc(hidden)]
+pub mod codec;
 pub mod config;
 pub mod element;
 pub mod error;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use streamkeeper_files::path::is_absolute;
@@ -112,6 +113,7 @@ pub struct StateWriter<'a> {
     is_in_memory: bool,
     without_keyed: bool,
     history: Option<History>,
+    declared: Vec<(String, StateKind)>,
 }
 
 impl<'a> StateWriter<'a> {
@@ -135,6 +137,19 @@ impl<'a> StateWriter<'a> {
             (Some(take), Some(at)) => take(self.segments.remove(at)),
             _ => Ok(()),
         }
+    }
+
+    /// Notes that the operator writes this list or union state, even if it has no items.
+    #[doc(hidden)]
+    pub fn declare(&mut self, name: &str, kind: StateKind) {
+        self.declared.push((name.to_owned(), kind));
+    }
+
+    /// Whether the operator has declared this list or union state, or added an item to it.
+    #[doc(hidden)]
+    pub fn is_declared(&self, name: &str, kind: StateKind) -> bool {
+        self.declared.iter().any(|declared| declared.0 == name && declared.1 == kind)
+            || self.segments.iter().any(|segment| segment.name == name && segment.kind == kind)
     }
 
     /// Whether keyed state is kept at all.
@@ -234,6 +249,8 @@ struct Share {
     frames: Vec<Frame>,
     /// Each with the key groups that are wanted of it.
     stored: Vec<(Stored, Vec<u16>)>,
+    /// The operator has asked for it. Shared by clones and slices.
+    is_claimed: Arc<AtomicBool>,
 }
 
 impl Share {
@@ -258,7 +275,8 @@ impl Share {
 
     fn of(&self, key_groups: &Range<u16>) -> Self {
         let frames = self.frames.iter().filter(|(group, _)| key_groups.contains(group)).cloned().collect();
-        let mut share = Self { fingerprint: self.fingerprint.clone(), frames, stored: Vec::new() };
+        let (fingerprint, is_claimed) = (self.fingerprint.clone(), self.is_claimed.clone());
+        let mut share = Self { fingerprint, frames, stored: Vec::new(), is_claimed };
         for (stored, mine) in &self.stored {
             share.store(stored, mine.iter().copied().filter(|group| key_groups.contains(group)).collect());
         }
@@ -403,6 +421,15 @@ impl RestoredState {
         self.states.get(&(name.to_owned(), kind)).map(|share| share.fingerprint.as_str())
     }
 
+    /// Name, kind and fingerprint of each state that has data here and that the operator has not asked for.
+    #[doc(hidden)]
+    pub fn unclaimed(&self) -> Vec<(&str, StateKind, &str)> {
+        let unclaimed = self.states.iter().filter(|(_, share)| {
+            !share.is_claimed.load(Ordering::Relaxed) && share.pieces().next().is_some()
+        });
+        unclaimed.map(|((name, kind), share)| (name.as_str(), *kind, share.fingerprint.as_str())).collect()
+    }
+
     /// Frames of a keyed state, each with its key group, in the order written per key group. Large state is read part by part.
     ///
     /// # Errors
@@ -460,7 +487,7 @@ impl RestoredState {
                  that wrote it, or start without the checkpoint",
                 share.fingerprint
             ))),
-            share => Ok(share),
+            share => Ok(share.inspect(|share| share.is_claimed.store(true, Ordering::Relaxed))),
         }
     }
 }

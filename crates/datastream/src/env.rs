@@ -26,6 +26,7 @@ use crate::executor::{PipelineExecutor, StreamGraph};
 use crate::feed::Feed;
 use crate::parallelism::Parallelism;
 use crate::source::{CollectionSource, NumberSequenceSource};
+use crate::state::UnclaimedPolicy;
 use crate::stream::DataStream;
 use crate::warnings;
 use crate::watermark::{TimestampAssigner, WatermarkGenerator, WatermarkStrategy};
@@ -44,6 +45,7 @@ pub(crate) struct Topology {
     refused: RefCell<Vec<String>>,
     /// What can only be done by a job whose tasks run in this process.
     local: std::cell::Cell<Option<&'static str>>,
+    pub(crate) unclaimed: RefCell<UnclaimedPolicy>,
 }
 
 impl Topology {
@@ -55,6 +57,7 @@ impl Topology {
             parallelism: std::cell::Cell::new(parallelism),
             refused: RefCell::default(),
             local: std::cell::Cell::default(),
+            unclaimed: RefCell::default(),
         }
     }
 
@@ -465,6 +468,7 @@ impl StreamExecutionEnvironment {
         let empty = JobGraph::new(self.config.borrow().max_parallelism());
         let graph = self.topology.graph.replace(empty);
         self.topology.generated.borrow_mut().clear();
+        self.topology.unclaimed.take().set_drop(self.config.borrow().job().allow_non_restored_state);
         if let Some(reason) = self.topology.take_refusal() {
             return Err(Error::InvalidJob(reason));
         }

@@ -68,8 +68,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
 
     /// Appends an operator.
     pub(crate) fn then<S: Stage<T>>(self, kind: &'static str, stage: S) -> DataStream<S::Out, Then<P, S>> {
-        let meta = OperatorMeta::new(kind);
-        DataStream::new(self.topology, Then { pipeline: self.pipeline, stage, meta })
+        let (meta, unclaimed) = (OperatorMeta::new(kind), self.topology.unclaimed.borrow().clone());
+        DataStream::new(self.topology, Then { pipeline: self.pipeline, stage, meta, unclaimed })
     }
 
     /// Completes the task, if there is one: a stream that was only dealt out anew has none, and whatever follows deals its
@@ -457,9 +457,9 @@ impl<P: Pipeline, S: Stage<P::Out>> DataStream<S::Out, Then<P, S>> {
 impl<P: Pipeline, S: Stage<P::Out>> DataStream<S::Out, Then<P, S>> {
     /// The number of the operator's subtasks. The operators before it keep theirs: they are another task then.
     pub fn set_parallelism(self, parallelism: usize) -> DataStream<S::Out, Then<P::Cut, S>> {
-        let Then { pipeline, stage, meta } = self.pipeline;
+        let Then { pipeline, stage, meta, unclaimed } = self.pipeline;
         let before = P::cut(DataStream::new(self.topology, pipeline), parallelism.max(1));
-        DataStream::new(before.topology, Then { pipeline: before.pipeline, stage, meta })
+        DataStream::new(before.topology, Then { pipeline: before.pipeline, stage, meta, unclaimed })
     }
 }
 

@@ -22,6 +22,7 @@ use crate::stream::DataStream;
 
 pub use function::{AsyncFn, AsyncFunction};
 pub use operator::AsyncWait;
+pub(crate) use operator::STATE;
 pub use queue::OutputMode;
 pub use retry::AsyncRetryStrategy;
 

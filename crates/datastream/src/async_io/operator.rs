@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
@@ -24,7 +25,7 @@ use crate::Data;
 use crate::chain::{Logic, Push, Stage};
 use crate::error::{Result, operator_error};
 use crate::process::TaskInfo;
-use crate::state::{Layout, Schema};
+use crate::state::{Layout, Schema, encode_item};
 
 /// The stage of an [`AsyncFunction`].
 pub struct AsyncWait<F, O> {
@@ -140,7 +141,7 @@ impl<I: Data, F: AsyncFunction<I>> Stage<I> for AsyncWait<F, F::Out> {
     }
 }
 
-const STATE: &str = "$async-wait";
+pub(crate) const STATE: &str = "$async-wait";
 
 /// The records in flight in subtask `.0` of `.1`, with their event times.
 type InFlightState<I> = (u32, u32, Vec<(I, Timestamp)>);
@@ -338,8 +339,7 @@ impl<I: Data, F: AsyncFunction<I>> Logic<I> for AsyncLogic<I, F> {
         }
         let state: InFlightState<I> = (self.subtask.0 as u32, self.subtask.1 as u32, records);
         Ok(Some(Box::new(move |writer| {
-            let bytes = postcard::to_allocvec(&state)
-                .map_err(|e| OperatorError::fatal(format!("cannot encode the records in flight: {e}")))?;
+            let bytes = encode_item(STATE, Codec::of::<InFlightState<I>>(), &state)?;
             let layout = layout::<I>();
             layout.write_types(writer)?;
             writer.union(STATE, layout.text(), bytes);

@@ -8,11 +8,12 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
-use crate::state::{Layout, Schema};
+use crate::state::{Layout, Schema, encode_item};
 
 /// A key or a value of broadcast state.
 pub(crate) trait Entry: Data + Sync {}
@@ -143,12 +144,10 @@ where
     fn snapshot(&self, state: Self::State) -> SnapshotFn {
         let name = self.name.clone();
         Box::new(move |writer| {
-            let layout = layout::<UK, UV>();
+            let (layout, codec) = (layout::<UK, UV>(), Codec::of::<(UK, UV)>());
             layout.write_types(writer)?;
             for entry in &state.0 {
-                let item = postcard::to_allocvec(&entry)
-                    .map_err(|e| OperatorError::fatal(format!("cannot encode state `{name}`: {e}")))?;
-                writer.union(&name, layout.text(), item);
+                writer.union(&name, layout.text(), encode_item(&name, codec, &entry)?);
             }
             Ok(())
         })

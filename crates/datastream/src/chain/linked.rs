@@ -16,12 +16,14 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::{Logic, OperatorMeta, Push, Running, Stage};
+use crate::state::UnclaimedStates;
 
 /// A stage with its logic, and what follows it.
 pub struct Linked<S: Stage<I>, N, I> {
     pub(super) meta: OperatorMeta,
     pub(super) stage: S,
     pub(super) logic: S::Logic,
+    pub(super) unclaimed: UnclaimedStates,
     pub(super) next: N,
     pub(super) input: PhantomData<fn(I)>,
 }
@@ -31,7 +33,9 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
 
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let uid = self.meta.uid.as_deref().unwrap_or_default();
-        self.logic.open(&context.part(uid, &self.meta.name)?)?;
+        let own = context.part(uid, &self.meta.name)?;
+        self.logic.open(&own)?;
+        self.unclaimed.collect(&own)?;
         self.next.open(context)
     }
 
@@ -90,7 +94,7 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
         checkpoint: CheckpointId,
         into: &mut Vec<(String, SnapshotFn)>,
     ) -> OperatorResult<()> {
-        if let Some(snapshot) = self.logic.snapshot(checkpoint)? {
+        if let Some(snapshot) = self.unclaimed.add_to(self.logic.snapshot(checkpoint)?) {
             into.push((self.meta.uid.clone().unwrap_or_default(), snapshot));
         }
         self.next.snapshot(checkpoint, into)
@@ -104,7 +108,9 @@ impl<I: 'static, S: Stage<I>, N: Push<S::Out>> Running for Linked<S, N, I> {
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         let uid = self.meta.uid.as_deref().unwrap_or_default();
         let before = std::mem::replace(&mut self.logic, self.stage.logic());
-        self.logic.reassign(before, &context.part(uid, &self.meta.name)?)?;
+        let own = context.part(uid, &self.meta.name)?;
+        self.logic.reassign(before, &own)?;
+        self.unclaimed.collect(&own)?;
         self.next.reassign(context)
     }
 

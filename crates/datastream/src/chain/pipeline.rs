@@ -11,6 +11,7 @@ use super::{Feed, Linked, OperatorMeta, Push, Stage};
 use crate::Data;
 use crate::begin::FromPorts;
 use crate::parallelism::Parallelism;
+use crate::state::{UnclaimedPolicy, UnclaimedStates};
 use crate::stream::DataStream;
 use crate::watermark::{
     AssignTimestampsAndWatermarks, TimestampAssigner, WatermarkGenerator, WatermarkStrategy,
@@ -87,13 +88,19 @@ pub struct Then<P, S> {
     pub(crate) pipeline: P,
     pub(crate) stage: S,
     pub(crate) meta: OperatorMeta,
+    pub(crate) unclaimed: UnclaimedPolicy,
 }
 
 impl<P, T: Data, G, A> Then<P, AssignTimestampsAndWatermarks<T, G, A>> {
     /// A pipeline, and an operator that gives event times and watermarks.
     pub(crate) fn watermarks(pipeline: P, strategy: WatermarkStrategy<T, G, A>) -> Self {
         let meta = OperatorMeta::new(WATERMARKS);
-        Self { pipeline, stage: AssignTimestampsAndWatermarks(strategy), meta }
+        Self {
+            pipeline,
+            stage: AssignTimestampsAndWatermarks(strategy),
+            meta,
+            unclaimed: UnclaimedPolicy::default(),
+        }
     }
 }
 
@@ -111,8 +118,8 @@ impl<P: Pipeline, S: Stage<P::Out>> Pipeline for Then<P, S> {
 
     fn start<N: Push<S::Out>>(&self, next: N) -> Self::Running<N> {
         let (meta, stage) = (self.meta.clone(), self.stage.clone());
-        let logic = stage.logic();
-        self.pipeline.start(Linked { meta, stage, logic, next, input: PhantomData })
+        let (logic, unclaimed) = (stage.logic(), UnclaimedStates::new(self.unclaimed.clone()));
+        self.pipeline.start(Linked { meta, stage, logic, unclaimed, next, input: PhantomData })
     }
 
     fn watermarked<G, A>(self, strategy: WatermarkStrategy<S::Out, G, A>) -> Self::Watermarked<G, A>

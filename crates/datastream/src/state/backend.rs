@@ -6,11 +6,12 @@ use std::sync::Arc;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, codec, notice};
 
-use super::cold::{Cold, Hot, KEYS_AT_ONCE, decode, entry_of};
+use super::cold::{Cold, Hot, KEYS_AT_ONCE, decode_key, entry_of};
 use super::held::{FIRST_STATE, Held, Named};
 use super::layout::Layout;
+use super::migration::{self, Selection};
 use super::schema::Schema;
 use super::slots::{Found, Keys};
 use super::table::{Restore, Table};
@@ -110,28 +111,36 @@ impl<K: Key + Sync> StateBackend<K> {
             }
         }
         let restored = std::mem::take(&mut self.restored);
-        let migrated = migrations.iter().find(|migration| {
-            let written =
-                restored.written_as(&name, StateKind::Keyed).and_then(|w| w.strip_prefix(by_key.text()));
-            written == Some(migration.from())
-        });
-        let has_stamps = ttl.is_some();
-        let reading = match migrated {
-            Some(migration) => by_key.clone().words(migration.from()).as_it_is(),
+        let written = restored.written_as(&name, StateKind::Keyed);
+        let (migration, skipped) = match migration::select::<V>(&name, &migrations, written, by_key.text())? {
+            Selection::NotNeeded => (None, None),
+            Selection::Applies(migration) => (Some(migration), None),
+            Selection::Skipped(reason) => (None, Some(reason)),
+        };
+        let reading = match migration {
+            Some(migration) => by_key.words(migration.from()).as_it_is(),
             None => layout.reading(&restored, (name.as_str(), StateKind::Keyed), |[key, value]| {
                 let stamps = L::stamps_of(&value);
-                let value = if has_stamps { Schema::tuple([value, stamps]) } else { value };
-                Schema::list(Schema::tuple([key, value]))
+                if ttl.is_some() { Schema::tuple([key, value, stamps]) } else { Schema::tuple([key, value]) }
             })?,
         };
-        let how = Restore { name: &name, reading: &reading, migration: migrated };
-        for frame in restored.keyed(&name, reading.written())? {
-            self.take_in(table.entries(&frame?.1, &how)?, |held, key, entry| {
-                held.keys.put(&key, |slot| {
-                    table.restore(slot, entry);
-                    Ok(())
-                })
-            })?;
+        let how = Restore { name: &name, reading: &reading, migration };
+        let mut restore = || -> OperatorResult<()> {
+            for frame in restored.keyed(&name, reading.written())? {
+                self.take_in(table.entries(&frame?.1, &how)?, |held, key, entry| {
+                    held.keys.put(&key, |slot| table.restore(slot, entry))
+                })?;
+            }
+            Ok(())
+        };
+        match (restore(), skipped) {
+            (Ok(()), Some(skipped)) => {
+                notice::warn(format_args!("{skipped}. The state is read by field names"))
+            }
+            (Err(error), Some(skipped)) if !error.is_recoverable() => {
+                return Err(OperatorError::fatal(format!("{skipped}. Without the migration: {error}")));
+            }
+            (result, _) => result?,
         }
         self.restored = restored;
         Ok(table)
@@ -166,7 +175,8 @@ impl<K: Key + Sync> StateBackend<K> {
         for domain in TimeDomain::BOTH {
             let name = domain.state();
             let mut timers = restored.keyed(name, TIMER)?.map(|frame| {
-                let (time, key) = postcard::from_bytes::<(Timestamp, K)>(&frame?.1).map_err(|e| {
+                let (_, frame) = frame?;
+                let ((time, key), _) = codec::decode::<(Timestamp, K)>(&frame).map_err(|e| {
                     OperatorError::fatal(format!("a timer of `{name}` in the checkpoint is damaged: {e}"))
                 })?;
                 Ok((key, time))
@@ -318,7 +328,7 @@ impl<K: Key + Sync> StateBackend<K> {
                 of_place = keys.len();
             }
             if let (FIRST_STATE.., entry) = entry_of(row)? {
-                let (key, _) = decode::<K>(entry)?;
+                let key = decode_key::<K>(entry)?;
                 if !keys[of_place..].contains(&key) {
                     keys.push(key);
                 }

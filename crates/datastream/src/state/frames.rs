@@ -4,10 +4,12 @@
 //! who reads it has all of it at once.
 
 use serde::Serialize;
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::state::StateWriter;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use crate::Data;
 use crate::key::KeyHash;
 
 /// A frame ends with the entry by which it is at least this large.
@@ -40,16 +42,16 @@ impl Frames {
         Self { are_lists: false, ..Self::lists(name, fingerprint) }
     }
 
+    /// Adds an entry of the codec's type.
     pub(crate) fn push(
         &mut self,
         writer: &mut StateWriter<'_>,
         key_group: u16,
+        codec: &Codec,
         entry: &impl Serialize,
     ) -> OperatorResult<()> {
         self.begin(writer, key_group)?;
-        self.bytes =
-            postcard::to_extend(entry, std::mem::take(&mut self.bytes)).map_err(|e| self.failed(&e))?;
-        Ok(())
+        codec.encode(entry, &mut self.bytes).map_err(|e| encoding_failed(&self.name, &e))
     }
 
     /// Adds an entry that is encoded already.
@@ -84,7 +86,8 @@ impl Frames {
             return Ok(());
         }
         let mut length = [0; 10];
-        let length = postcard::to_slice(&entries, &mut length).map_err(|e| self.failed(&e))?;
+        let length =
+            postcard::to_slice(&entries, &mut length).map_err(|e| encoding_failed(&self.name, &e))?;
         let frame = [if self.are_lists { &*length } else { &[] }, &self.bytes].concat();
         self.bytes.clear();
         self.held += frame.len() + size_of::<streamkeeper_dataflow::state::Frame>();
@@ -95,10 +98,24 @@ impl Frames {
         }
         Ok(())
     }
+}
 
-    fn failed(&self, error: &postcard::Error) -> OperatorError {
-        OperatorError::fatal(format!("cannot encode state `{}`: {error}", self.name))
-    }
+fn encoding_failed(state: &str, error: &dyn std::fmt::Display) -> OperatorError {
+    OperatorError::fatal(format!("cannot encode state `{state}`: {error}"))
+}
+
+/// Encodes one item of a state.
+pub(crate) fn encode_item(state: &str, codec: &Codec, item: &impl Serialize) -> OperatorResult<Vec<u8>> {
+    let mut bytes = Vec::new();
+    codec.encode(item, &mut bytes).map_err(|e| encoding_failed(state, &e))?;
+    Ok(bytes)
+}
+
+/// Encodes entries of a state as one frame. Each entry is encoded by itself, like those that come from disk.
+pub(crate) fn encode_list<T: Data>(state: &str, codec: &Codec, entries: &[T]) -> OperatorResult<Vec<u8>> {
+    let mut bytes = postcard::to_allocvec(&entries.len()).map_err(|e| encoding_failed(state, &e))?;
+    let encoded = entries.iter().try_for_each(|entry| codec.encode(entry, &mut bytes));
+    encoded.map(|()| bytes).map_err(|e| encoding_failed(state, &e))
 }
 
 /// What is kept with keys, as a list for each key group.

@@ -4,6 +4,7 @@
 
 use std::rc::Rc;
 
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -99,16 +100,18 @@ impl<K: Key> Measured for Held<K> {
 
 impl<K: Key> Hot for Held<K> {
     fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+        let codecs: Vec<&Codec> = self.states.iter().map(|state| state.table.codec()).collect();
         for (key, slot) in self.keys.iter() {
             let Some(place) = choice.leaves(key.key_hash()) else { continue };
-            for (number, state) in (FIRST_STATE..).zip(&self.states) {
-                state.table.write(key, *slot as usize, (place, number), leaving)?;
+            for ((number, state), codec) in (FIRST_STATE..).zip(&self.states).zip(&codecs) {
+                state.table.write(key, *slot as usize, (place, number), codec, leaving)?;
             }
         }
+        let codec = Codec::of::<(Timestamp, K)>();
         for domain in TimeDomain::BOTH {
             for (time, key) in self.timers.iter(domain) {
                 let Some(place) = choice.leaves(key.key_hash()) else { continue };
-                leaving.push(place, (domain as usize, Timestamp::MAX), &(time, key))?;
+                leaving.push(place, (domain as usize, Timestamp::MAX), codec, &(time, key))?;
                 leaving.due(place, domain, time);
             }
         }
@@ -123,14 +126,13 @@ impl<K: Key> Hot for Held<K> {
 
     fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<()> {
         if let Some(domain) = TimeDomain::BOTH.get(state) {
-            let ((time, key), _) = decode(entry)?;
+            let (time, key) = decode(entry)?;
             self.timers.register(*domain, time, key);
             return Ok(());
         }
         let state = self.states.get(state - FIRST_STATE);
         let state =
             state.ok_or_else(|| OperatorError::recoverable("a row on disk is of no state that there is"))?;
-        let (key, value) = decode::<K>(entry)?;
-        self.keys.put(&key, |slot| state.table.read(slot, value))
+        state.table.read(&mut self.keys, entry)
     }
 }

@@ -4,14 +4,15 @@
 //! several forms that look the same, the [schema](super::schema) stands beside it. Invariant: what was written under another text is read by
 //! its schema, or refused.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
 
-use serde::de::DeserializeOwned;
+use streamkeeper_dataflow::codec::{self, DroppedFields};
 use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
-use super::fingerprint::{fingerprint, schema};
+use super::fingerprint::{describe, schema};
 use super::schema::{Schema, parse, read};
+use crate::Data;
 
 /// Name and fingerprint of the union state with the schemas of an operator's types.
 const TYPES: (&str, &str) = ("$types", "types v1");
@@ -23,6 +24,8 @@ pub(crate) struct Layout {
     pieces: Vec<Piece>,
     /// Fingerprints that do not say all, with their schemas.
     unsaid: Vec<(String, Schema)>,
+    /// A fingerprint covers only part of its type, which can therefore change under the same text.
+    is_partial: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -32,6 +35,13 @@ enum Piece {
 }
 
 impl Layout {
+    /// The layout under which `restored` has a state, to write that state again unchanged.
+    pub(crate) fn stored(restored: &RestoredState, text: &str) -> OperatorResult<Self> {
+        let mut unsaid = types(restored)?;
+        unsaid.retain(|(fingerprint, _)| text.contains(fingerprint.as_str()));
+        Ok(Self { text: text.to_owned(), unsaid, ..Self::default() })
+    }
+
     /// Adds words.
     pub(crate) fn words(mut self, words: &str) -> Self {
         self.text.push_str(words);
@@ -40,8 +50,9 @@ impl Layout {
     }
 
     /// Adds the fingerprint of a type.
-    pub(crate) fn of<T: DeserializeOwned>(mut self) -> Self {
-        let text = fingerprint::<T>();
+    pub(crate) fn of<T: Data>(mut self) -> Self {
+        let (text, is_whole) = describe::<T>();
+        self.is_partial |= !is_whole;
         self.text.push_str(&text);
         self.pieces.push(Piece::Type);
         if let Some(schema) = schema::<T>()
@@ -66,35 +77,47 @@ impl Layout {
         Ok(())
     }
 
-    /// How what a checkpoint has of the state `name` is read; `whole` makes the schema of a frame from those of the types, in their order.
+    /// How what a checkpoint has of the state `name` is read; `whole` makes the schema of one entry from those of the types, in their order.
     pub(crate) fn reading<const N: usize>(
         &self,
         restored: &RestoredState,
         (name, kind): (&str, StateKind),
         whole: impl FnOnce([Schema; N]) -> Schema,
     ) -> OperatorResult<Reading> {
-        let written = restored.written_as(name, kind).filter(|written| *written != self.text);
+        let written =
+            restored.written_as(name, kind).filter(|written| *written != self.text || self.is_partial);
         let Some(written) = written else { return Ok(self.as_it_is()) };
-        let schemas = self.schemas(written, &types(restored)?);
+        let known = types(restored)?;
+        let is_unchanged =
+            |own: &(String, Schema)| known.contains(own) || !known.iter().any(|(text, _)| *text == own.0);
+        if written == self.text && self.unsaid.iter().all(is_unchanged) {
+            return Ok(self.as_it_is());
+        }
+        let schemas = self.schemas(written, &known);
         let schemas = schemas.and_then(|schemas| <[Schema; N]>::try_from(schemas).ok());
         // What cannot be read is refused under the state's own text.
         Ok(schemas.map_or_else(
             || self.as_it_is(),
             |schemas| Reading {
                 written: written.to_owned(),
-                now: self.text.clone(),
                 schema: Some(whole(schemas)),
+                ..self.as_it_is()
             },
         ))
     }
 
     /// For what was written under this very text.
     pub(crate) fn as_it_is(&self) -> Reading {
-        Reading { written: self.text.clone(), now: self.text.clone(), schema: None }
+        Reading {
+            written: self.text.clone(),
+            now: self.text.clone(),
+            schema: None,
+            dropped: RefCell::default(),
+        }
     }
 
     /// The schemas of the types in a text that was made like this one.
-    fn schemas(&self, written: &str, known: &BTreeMap<String, Schema>) -> Option<Vec<Schema>> {
+    fn schemas(&self, written: &str, known: &[(String, Schema)]) -> Option<Vec<Schema>> {
         let (mut rest, mut schemas) = (written, Vec::new());
         for piece in &self.pieces {
             match piece {
@@ -102,7 +125,11 @@ impl Layout {
                 Piece::Type => {
                     let named = known.iter().filter(|(text, _)| rest.starts_with(text.as_str()));
                     let (schema, after) = match named.max_by_key(|(text, _)| text.len()) {
-                        Some((text, schema)) => (schema.clone(), &rest[text.len()..]),
+                        Some((text, schema)) => {
+                            let is_ambiguous =
+                                known.iter().any(|other| other.0 == *text && other.1 != *schema);
+                            (if is_ambiguous { Schema::Opaque } else { schema.clone() }, &rest[text.len()..])
+                        }
                         None => parse(rest)?,
                     };
                     schemas.push(schema);
@@ -114,13 +141,16 @@ impl Layout {
     }
 }
 
-/// What stands beside the texts of an operator's states.
-fn types(restored: &RestoredState) -> OperatorResult<BTreeMap<String, Schema>> {
+/// The fingerprints and schemas that are stored beside an operator's states, each pair once.
+fn types(restored: &RestoredState) -> OperatorResult<Vec<(String, Schema)>> {
+    let mut items: Vec<&[u8]> = restored.union(TYPES.0, TYPES.1)?.collect();
+    items.sort_unstable();
+    items.dedup();
     let decode = |item: &[u8]| {
         postcard::from_bytes(item)
             .map_err(|e| OperatorError::fatal(format!("a type in the checkpoint is damaged: {e}")))
     };
-    restored.union(TYPES.0, TYPES.1)?.map(decode).collect()
+    items.into_iter().map(decode).collect()
 }
 
 /// How a state is read.
@@ -130,6 +160,8 @@ pub(crate) struct Reading {
     now: String,
     /// `None`: its types are what they were.
     schema: Option<Schema>,
+    /// The stored fields that the current type lacks. Each is reported once.
+    dropped: RefCell<DroppedFields>,
 }
 
 impl Reading {
@@ -138,19 +170,54 @@ impl Reading {
         &self.written
     }
 
-    /// Reads a frame, or an item.
-    pub(crate) fn read<T: DeserializeOwned>(&self, name: &str, bytes: &[u8]) -> OperatorResult<T> {
-        let Some(schema) = &self.schema else {
-            return postcard::from_bytes(bytes).map_err(|e| {
-                OperatorError::fatal(format!("state `{name}` in the checkpoint is damaged: {e}"))
-            });
+    /// Reads an item of the state `name`.
+    pub(crate) fn read<T: Data>(&self, name: &str, bytes: &[u8]) -> OperatorResult<T> {
+        Ok(self.read_entry(name, bytes)?.0)
+    }
+
+    /// Reads a frame of the state `name` that is a list of entries.
+    pub(crate) fn read_list<T: Data>(&self, name: &str, frame: &[u8]) -> OperatorResult<Vec<T>> {
+        let (count, mut rest) = postcard::take_from_bytes::<usize>(frame)
+            .map_err(|e| self.failed(name, &e.to_string(), false))?;
+        let mut entries = Vec::with_capacity(count.min(frame.len()));
+        for _ in 0..count {
+            let (entry, after) = self.read_entry(name, rest)?;
+            entries.push(entry);
+            rest = after;
+        }
+        Ok(entries)
+    }
+
+    fn read_entry<'a, T: Data>(&self, name: &str, bytes: &'a [u8]) -> OperatorResult<(T, &'a [u8])> {
+        let mut dropped = self.dropped.borrow_mut();
+        let (reported, is_tagged) = (dropped.names.len(), codec::is_tagged(bytes));
+        let entry = match &self.schema {
+            Some(schema) if !is_tagged => read(schema, bytes, &mut dropped.names),
+            _ => codec::decode(bytes).map_err(|e| e.to_string()),
         };
-        read(schema, bytes).map_err(|reason| {
-            OperatorError::fatal(format!(
-                "state `{name}` was written as `{}`, and cannot be read as `{}`: {reason}. A new field needs #[serde(default)], or to be an \
-                 Option; for anything else give the state's descriptor a function from the old type to the new one (migrate)",
-                self.written, self.now
-            ))
+        let entry = entry.map_err(|reason| self.failed(name, &reason, is_tagged || self.schema.is_some()))?;
+        if is_tagged {
+            let stored = &bytes[..bytes.len() - entry.1.len()];
+            dropped.compare(stored, &entry.0).map_err(|e| self.failed(name, &e.to_string(), true))?;
+        }
+        for field in &dropped.names[reported..] {
+            notice::warn(format_args!(
+                "state `{name}`: the stored field `{field}` is dropped, because the current type does not read it. If it was \
+                 renamed, add #[serde(alias = \"{field}\")] and restore from the same checkpoint again"
+            ));
+        }
+        Ok(entry)
+    }
+
+    #[cold]
+    fn failed(&self, name: &str, reason: &str, is_read_by_name: bool) -> OperatorError {
+        let Self { written, now, .. } = self;
+        OperatorError::fatal(match is_read_by_name {
+            true => format!(
+                "state `{name}` was written as `{written}`, and cannot be read as `{now}`: {reason}. A new field needs #[serde(default)], or to be an \
+                 Option; for anything else give the state's descriptor a function from the old type to the new one (migrate)"
+            ),
+            false => format!("state `{name}` in the checkpoint is damaged: {reason}"),
         })
     }
 }

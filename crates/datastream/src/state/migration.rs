@@ -7,12 +7,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
+use streamkeeper_dataflow::codec::{Codec, CodecError, TupleReader};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::fingerprint;
+use crate::Data;
 
-/// Reads an old value, and makes the new one of it. Tells how many bytes follow.
-type Migrate = dyn Fn(&[u8]) -> postcard::Result<(Box<dyn Any>, usize)> + Send + Sync;
+/// Reads an old value from an entry, and converts it.
+type Migrate = dyn Fn(&mut TupleReader<'_>) -> Result<Box<dyn Any>, CodecError> + Send + Sync;
 
 /// See [`StateDescriptor::migrate`](super::StateDescriptor::migrate).
 #[derive(Clone)]
@@ -42,9 +44,8 @@ impl Migration {
     pub(super) fn new<Old: DeserializeOwned + 'static, New: 'static>(
         migrate: impl Fn(Old) -> New + Send + Sync + 'static,
     ) -> Self {
-        let migrate = move |bytes: &[u8]| -> postcard::Result<(Box<dyn Any>, usize)> {
-            let (old, rest) = postcard::take_from_bytes::<Old>(bytes)?;
-            Ok((Box::new(migrate(old)), rest.len()))
+        let migrate = move |entry: &mut TupleReader<'_>| -> Result<Box<dyn Any>, CodecError> {
+            Ok(Box::new(migrate(entry.element::<Old>()?)))
         };
         Self { from: fingerprint::<Old>(), to: type_name::<New>(), migrate: Arc::new(migrate) }
     }
@@ -62,15 +63,21 @@ impl Migration {
         has_stamps: bool,
         mut each: impl FnMut(K, Box<dyn Any>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        let damaged = |e| OperatorError::fatal(format!("state `{state}` in the checkpoint is damaged: {e}"));
-        let (count, mut rest) = postcard::take_from_bytes::<u64>(frame).map_err(damaged)?;
+        let unreadable = |e: CodecError| {
+            let from = &self.from;
+            OperatorError::fatal(format!(
+                "state `{state}` cannot be read as `{from}`, the old type of its migration: {e}"
+            ))
+        };
+        let (count, mut rest) = postcard::take_from_bytes::<u64>(frame).map_err(|e| unreadable(e.into()))?;
         for _ in 0..count {
-            let (key, value) = postcard::take_from_bytes::<K>(rest).map_err(damaged)?;
-            let (new, left) = (self.migrate)(value).map_err(damaged)?;
-            rest = &value[value.len() - left..];
+            let mut entry = TupleReader::new(rest).map_err(unreadable)?;
+            let key = entry.element::<K>().map_err(unreadable)?;
+            let new = (self.migrate)(&mut entry).map_err(unreadable)?;
             if has_stamps {
-                rest = postcard::take_from_bytes::<S>(rest).map_err(damaged)?.1;
+                entry.element::<S>().map_err(unreadable)?;
             }
+            rest = entry.finish().map_err(unreadable)?;
             each(key, new)?;
         }
         Ok(())
@@ -80,5 +87,47 @@ impl Migration {
     pub(super) fn mistaken<V>(&self, state: &str) -> OperatorError {
         let holds = type_name::<V>();
         OperatorError::fatal(format!("state `{state}` holds {holds}, and its migration gives {}", self.to))
+    }
+}
+
+/// What the migrations of a state mean for a checkpoint.
+pub(super) enum Selection<'a> {
+    /// The state has no migrations, or the checkpoint has it with its current type or not at all.
+    NotNeeded,
+    Applies(&'a Migration),
+    /// The stored type is neither the current one nor the old type of a migration. The text says so to the user.
+    Skipped(String),
+}
+
+/// Selects the migration for a state that was `written` under some text. The current text is `prefix`, then the fingerprint of `V`.
+pub(super) fn select<'a, V: Data>(
+    state: &str,
+    migrations: &'a [Migration],
+    written: Option<&str>,
+    prefix: &str,
+) -> OperatorResult<Selection<'a>> {
+    let Some(written) = written.filter(|_| !migrations.is_empty()) else { return Ok(Selection::NotNeeded) };
+    let stored = written.strip_prefix(prefix);
+    let is_current = stored == Some(fingerprint::<V>().as_str());
+    match migrations.iter().find(|migration| stored == Some(migration.from())) {
+        // The migration would also run on values that it has migrated already.
+        Some(migration) if is_current && Codec::of::<V>().is_self_describing() => {
+            Err(OperatorError::fatal(format!(
+                "state `{state}`: the old and the new type of its migration are both described as `{}`, so the checkpoint cannot \
+             tell them apart; give the new type another name",
+                migration.from
+            )))
+        }
+        Some(migration) => Ok(Selection::Applies(migration)),
+        None if is_current => Ok(Selection::NotNeeded),
+        None => {
+            let expected: Vec<String> =
+                migrations.iter().map(|it| format!("`{prefix}{}`", it.from)).collect();
+            Ok(Selection::Skipped(format!(
+                "the migration of state `{state}` is skipped: the checkpoint has `{written}`, but it expects {}. The old type needs \
+                 the stored type name (#[serde(rename)]), and the stored fields with the same types and order",
+                expected.join(" or ")
+            )))
+        }
     }
 }

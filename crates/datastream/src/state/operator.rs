@@ -3,10 +3,12 @@
 //! Invariant: a list comes back whole, each item in one subtask; a union list comes back whole in every subtask.
 
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 
 use crate::Data;
 use crate::error::Result;
+use crate::state::encode_item;
 use crate::state::layout::Layout;
 
 /// How the items of an operator's list are dealt out.
@@ -88,9 +90,9 @@ impl OperatorStateWriter {
             )
             .into());
         }
-        let encode = |item| postcard::to_allocvec(&item);
-        let items = items.into_iter().map(encode).collect::<std::result::Result<_, _>>();
-        let items = items.map_err(|e| format!("cannot encode operator state `{name}`: {e}"))?;
+        let codec = Codec::of::<V>();
+        let items =
+            items.into_iter().map(|item| encode_item(name, codec, &item)).collect::<OperatorResult<_>>()?;
         self.0.push(List { name: name.to_owned(), layout: layout::<V>(), dealt, items });
         Ok(())
     }
@@ -103,6 +105,8 @@ impl OperatorStateWriter {
         Some(Box::new(move |writer| -> OperatorResult<()> {
             for List { name, layout, dealt, items } in self.0 {
                 layout.write_types(writer)?;
+                writer
+                    .declare(&name, if dealt == Dealt::Evenly { StateKind::List } else { StateKind::Union });
                 for item in items {
                     match dealt {
                         Dealt::Evenly => writer.list(&name, layout.text(), item),

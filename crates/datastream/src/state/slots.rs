@@ -168,14 +168,10 @@ impl<K: Key> Keys<K> {
     }
 
     /// Lets `put` give a key values at its slot.
-    pub(super) fn put(
-        &mut self,
-        key: &K,
-        put: impl FnOnce(usize) -> OperatorResult<()>,
-    ) -> OperatorResult<()> {
+    pub(super) fn put(&mut self, key: &K, put: impl FnOnce(usize)) -> OperatorResult<()> {
         self.begin(1);
         let found = self.find(key)?;
-        put(found.slot as usize)?;
+        put(found.slot as usize);
         self.end(&[]);
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::any::Any;
 use std::cell::{Ref, RefCell, RefMut};
 use std::rc::Rc;
 
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::state::StateWriter;
@@ -18,7 +19,7 @@ use crate::state::cold::{Leaving, Unexpired, decode, heap_bytes};
 use crate::state::frames::Frames;
 use crate::state::layout::Reading;
 use crate::state::migration::Migration;
-use crate::state::slots::{Found, Slots};
+use crate::state::slots::{Found, Keys, Slots};
 use crate::state::ttl::{Expiry, Lifetimes, StateTtlConfig, StateVisibility, UpdateType, Whole};
 
 /// A column of values, shared by its handle and the backend.
@@ -217,11 +218,11 @@ impl<V: Data, L: Lifetimes<V>> Table<V, L> {
             return Ok(entries);
         }
         if self.ttl.is_none() {
-            let entries = how.reading.read::<Vec<(K, V)>>(how.name, frame)?;
+            let entries = how.reading.read_list::<(K, V)>(how.name, frame)?;
             return Ok(entries.into_iter().map(|(key, value)| (key, (value, None))).collect());
         }
-        let entries = how.reading.read::<Vec<(K, (V, L::Stamps))>>(how.name, frame)?;
-        Ok(entries.into_iter().map(|(key, (value, stamps))| (key, (value, Some(stamps)))).collect())
+        let entries = how.reading.read_list::<(K, V, L::Stamps)>(how.name, frame)?;
+        Ok(entries.into_iter().map(|(key, value, stamps)| (key, (value, Some(stamps)))).collect())
     }
 
     /// Puts back a value.
@@ -260,11 +261,21 @@ pub(crate) trait AnyTable<K> {
     /// About what the value at `slot` has on the heap.
     fn heap_bytes(&self, slot: usize) -> usize;
 
-    /// Gives the entry of a key that leaves memory, under its place and the state's number.
-    fn write(&self, key: &K, slot: usize, under: (u64, usize), leaving: &mut Leaving) -> OperatorResult<()>;
+    /// The codec of its entries.
+    fn codec(&self) -> &'static Codec;
 
-    /// Takes back what follows the key in an entry.
-    fn read(&self, slot: usize, value: &[u8]) -> OperatorResult<()>;
+    /// Gives the entry of a key that leaves memory, under its place and the state's number.
+    fn write(
+        &self,
+        key: &K,
+        slot: usize,
+        under: (u64, usize),
+        codec: &Codec,
+        leaving: &mut Leaving,
+    ) -> OperatorResult<()>;
+
+    /// Reloads a spilled entry.
+    fn read(&self, keys: &mut Keys<K>, entry: &[u8]) -> OperatorResult<()>;
 
     /// What removes from an entry what has expired by now, where there is a time to live.
     fn unexpired(&self) -> Option<Unexpired>;
@@ -290,17 +301,18 @@ impl<K: Key, V: Data, L: Lifetimes<V>> AnyTable<K> for Table<V, L> {
         let mut values = self.values.borrow().clone();
         let mut aged =
             self.ttl.map(|ttl| (Expiry::new(&ttl, self.slots.now()), self.stamps.borrow().clone()));
+        let codec = AnyTable::<K>::codec(self);
         Box::new(move |keys, frames, writer| {
             for (key_group, keys) in (0..).zip(keys) {
                 for (key, slot) in keys {
                     let Some(Some(value)) = values.get_mut(*slot as usize) else { continue };
                     let Some((expiry, stamps)) = &mut aged else {
-                        frames.push(writer, key_group, &(key, value))?;
+                        frames.push(writer, key_group, codec, &(key, value))?;
                         continue;
                     };
                     let stamps = &mut stamps[*slot as usize];
                     if !L::expire(value, stamps, *expiry) {
-                        frames.push(writer, key_group, &(key, value, stamps))?;
+                        frames.push(writer, key_group, codec, &(key, value, stamps))?;
                     }
                 }
             }
@@ -327,34 +339,47 @@ impl<K: Key, V: Data, L: Lifetimes<V>> AnyTable<K> for Table<V, L> {
             + self.stamps.borrow().get(slot).map_or(0, heap_bytes)
     }
 
+    fn codec(&self) -> &'static Codec {
+        if self.ttl.is_some() { Codec::of::<(K, V, L::Stamps)>() } else { Codec::of::<(K, V)>() }
+    }
+
     fn write(
         &self,
         key: &K,
         slot: usize,
         (place, state): (u64, usize),
+        codec: &Codec,
         leaving: &mut Leaving,
     ) -> OperatorResult<()> {
         let values = self.values.borrow();
         let Some(Some(value)) = values.get(slot) else { return Ok(()) };
-        let Some(ttl) = &self.ttl else { return leaving.push(place, (state, Timestamp::MAX), &(key, value)) };
+        let Some(ttl) = &self.ttl else {
+            return leaving.push(place, (state, Timestamp::MAX), codec, &(key, value));
+        };
         let stamps = &self.stamps.borrow()[slot];
         let end = L::last(stamps).saturating_add(Expiry::new(ttl, self.slots.now()).ttl_ms);
-        leaving.push(place, (state, end), &(key, value, stamps))
+        leaving.push(place, (state, end), codec, &(key, value, stamps))
     }
 
-    fn read(&self, slot: usize, value: &[u8]) -> OperatorResult<()> {
-        let (value, rest) = decode(value)?;
-        let stamps = self.ttl.map(|_| decode(rest)).transpose()?;
-        self.restore(slot, (value, stamps.map(|(stamps, _)| stamps)));
-        Ok(())
+    fn read(&self, keys: &mut Keys<K>, entry: &[u8]) -> OperatorResult<()> {
+        let (key, restored) = match self.ttl {
+            None => decode::<(K, V)>(entry).map(|(key, value)| (key, (value, None)))?,
+            Some(_) => {
+                decode::<(K, V, L::Stamps)>(entry).map(|(key, value, stamps)| (key, (value, Some(stamps))))?
+            }
+        };
+        keys.put(&key, |slot| self.restore(slot, restored))
     }
 
     fn unexpired(&self) -> Option<Unexpired> {
-        let expiry = Expiry::new(self.ttl.as_ref()?, self.slots.now());
+        let (expiry, codec) = (Expiry::new(self.ttl.as_ref()?, self.slots.now()), AnyTable::<K>::codec(self));
         Some(Box::new(move |entry| {
-            let (mut entry, _) = decode::<(K, V, L::Stamps)>(entry)?;
-            let is_left = !L::expire(&mut entry.1, &mut entry.2, expiry);
-            is_left.then(|| postcard::to_allocvec(&entry)).transpose().map_err(OperatorError::fatal)
+            let (mut entry, mut bytes) = (decode::<(K, V, L::Stamps)>(entry)?, Vec::new());
+            if L::expire(&mut entry.1, &mut entry.2, expiry) {
+                return Ok(None);
+            }
+            codec.encode(&entry, &mut bytes).map_err(OperatorError::fatal)?;
+            Ok(Some(bytes))
         }))
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
@@ -111,10 +112,10 @@ impl<K: Key> Timers<K> {
         Box::new(move |writer| {
             for (domain, mut timers) in TimeDomain::BOTH.into_iter().zip(all) {
                 timers.sort_by_key(|(_, key_group, _)| *key_group);
-                let mut frames = domain.frames();
-                timers
-                    .iter()
-                    .try_for_each(|(time, key_group, key)| frames.push(writer, *key_group, &(time, key)))?;
+                let (mut frames, codec) = (domain.frames(), Codec::of::<(Timestamp, K)>());
+                timers.iter().try_for_each(|(time, key_group, key)| {
+                    frames.push(writer, *key_group, codec, &(time, key))
+                })?;
                 frames.finish(writer)?;
             }
             Ok(())

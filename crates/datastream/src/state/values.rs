@@ -7,6 +7,7 @@ use std::ops::Range;
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::table_bytes;
 use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
@@ -49,11 +50,9 @@ impl<K: Key, V: Data> Values<K, V> {
         }
         values.key_groups = context.key_groups.clone();
         let reading =
-            Self::layout().reading(&context.restored, (VALUE, StateKind::Keyed), |[key, value]| {
-                Schema::list(Schema::tuple([key, value]))
-            })?;
+            Self::layout().reading(&context.restored, (VALUE, StateKind::Keyed), Schema::tuple::<2>)?;
         for frame in context.restored.keyed(VALUE, reading.written())? {
-            let mut entries = reading.read::<Vec<(K, V)>>(VALUE, &frame?.1)?.into_iter();
+            let mut entries = reading.read_list::<(K, V)>(VALUE, &frame?.1)?.into_iter();
             while entries.len() > 0 {
                 values.cold.make_room(&mut values.held, entries.len().min(KEYS_AT_ONCE))?;
                 entries.by_ref().take(KEYS_AT_ONCE).for_each(|entry| values.held.insert(entry));
@@ -112,9 +111,9 @@ impl<K: Key, V: Data> Values<K, V> {
                 return Ok(());
             }
             layout.write_types(writer)?;
-            let mut frames = Frames::lists(VALUE, layout.text());
+            let (mut frames, codec) = (Frames::lists(VALUE, layout.text()), Codec::of::<(K, V)>());
             for (key_group, entries) in (0..).zip(by_key_group(entries, max_parallelism)) {
-                entries.iter().try_for_each(|entry| frames.push(writer, key_group, entry))?;
+                entries.iter().try_for_each(|entry| frames.push(writer, key_group, codec, entry))?;
             }
             frames.finish(writer)?;
             on_disk(writer)
@@ -146,8 +145,9 @@ impl<K: Key, V: Data> Measured for InMemory<K, V> {
 
 impl<K: Key, V: Data> Hot for InMemory<K, V> {
     fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+        let codec = Codec::of::<(K, V)>();
         self.entries.iter().try_for_each(|entry| match choice.leaves(entry.0.key_hash()) {
-            Some(place) => leaving.push(place, (0, Timestamp::MAX), entry),
+            Some(place) => leaving.push(place, (0, Timestamp::MAX), codec, entry),
             None => Ok(()),
         })
     }
@@ -160,7 +160,7 @@ impl<K: Key, V: Data> Hot for InMemory<K, V> {
     }
 
     fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
-        self.insert(decode(entry)?.0);
+        self.insert(decode(entry)?);
         Ok(())
     }
 }

@@ -8,13 +8,14 @@ use std::hash::BuildHasher;
 
 use foldhash::fast::RandomState;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use streamkeeper_dataflow::store::Captured;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::assigner::event_time;
-use super::operator::{Around, CONTENTS, encode};
+use super::operator::{Around, CONTENTS};
 use super::panes::{Hashed, Pane, Panes, SavedPane};
 use super::{Aligned, AlignedAs, TimeWindow, Window, WindowFold};
 use crate::Data;
@@ -22,7 +23,7 @@ use crate::chain::Push;
 use crate::error::operator_error;
 use crate::key::{Key, KeyHash, KeySelector};
 use crate::state::cold::{Hot, KEYS_AT_ONCE, Room, Wanted};
-use crate::state::{Frames, Layout, Schema};
+use crate::state::{Frames, Layout, Schema, encode_list};
 
 /// See the module.
 pub(crate) struct AlignedWindows<K, W, C> {
@@ -123,10 +124,10 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     pub(crate) fn adopt(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         let reading = self.layout().reading(restored, (CONTENTS, StateKind::Keyed), |[key, contents]| {
             let entries = Schema::list(Schema::tuple([key, contents]));
-            Schema::list(Schema::tuple([Schema::I64, entries]))
+            Schema::tuple([Schema::I64, entries])
         })?;
         for frame in restored.keyed(CONTENTS, reading.written())? {
-            let panes: Vec<SavedPane<K, C>> = reading.read(CONTENTS, &frame?.1)?;
+            let panes: Vec<SavedPane<K, C>> = reading.read_list(CONTENTS, &frame?.1)?;
             let all = panes
                 .into_iter()
                 .flat_map(|(start, entries)| entries.into_iter().map(move |entry| (start, entry)));
@@ -318,9 +319,16 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
                 }
             }
             layout.write_types(writer)?;
+            let codec = Codec::of::<SavedPane<K, C>>();
             for (group, panes) in (0..).zip(groups).filter(|(_, panes)| !panes.is_empty()) {
                 let rows = panes.iter().map(|(_, entries)| entries.len()).sum();
-                writer.keyed_rows(CONTENTS, layout.text(), group, rows, encode(&panes)?);
+                writer.keyed_rows(
+                    CONTENTS,
+                    layout.text(),
+                    group,
+                    rows,
+                    encode_list(CONTENTS, codec, &panes)?,
+                );
             }
             on_disk.into_iter().try_for_each(|write| write(writer))
         })

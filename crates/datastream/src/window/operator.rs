@@ -6,7 +6,6 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use serde::Serialize;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::KeptKeyGroups;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
@@ -34,11 +33,6 @@ use crate::state::cold::{Cold, Hot, Room};
 
 /// The name of the state that holds the windows.
 pub(crate) const CONTENTS: &str = "window-contents";
-
-pub(crate) fn encode(value: &impl Serialize) -> OperatorResult<Vec<u8>> {
-    let fail = |e| OperatorError::fatal(format!("cannot encode state `{CONTENTS}`: {e}"));
-    postcard::to_allocvec(value).map_err(fail)
-}
 
 /// What surrounds the windows of a subtask: records of `T` come in, records of `O` go out.
 pub(crate) struct Around<K, W, T, O> {

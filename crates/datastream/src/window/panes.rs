@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, Hash};
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -84,9 +85,15 @@ impl<K: Key, C: Data> Hashed<'_, K, C> {
 
 impl<K: Key, C: Data> Hot for Hashed<'_, K, C> {
     fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+        let codec = Codec::of::<SavedPane<K, C>>();
         for (key, contents) in &self.0.entries {
             if let (Some(place), Some(contents)) = (choice.leaves(key.key_hash()), contents) {
-                leaving.push(place, (0, Timestamp::MAX), &(self.0.start, [(key, contents)].as_slice()))?;
+                leaving.push(
+                    place,
+                    (0, Timestamp::MAX),
+                    codec,
+                    &(self.0.start, [(key, contents)].as_slice()),
+                )?;
             }
         }
         Ok(())
@@ -104,7 +111,7 @@ impl<K: Key, C: Data> Hot for Hashed<'_, K, C> {
     }
 
     fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
-        let ((_, entries), _) = decode::<SavedPane<K, C>>(entry)?;
+        let (_, entries) = decode::<SavedPane<K, C>>(entry)?;
         entries.into_iter().for_each(|entry| self.add(entry));
         Ok(())
     }

@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, Hash};
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::codec::Codec;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::{table_bytes, vector_bytes};
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
@@ -17,14 +18,14 @@ use streamkeeper_dataflow::store::Captured;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::Window;
-use super::operator::{CONTENTS, encode};
+use super::operator::CONTENTS;
 use super::trigger::{KnownTimer, OwnTimers, WindowTimer, WindowTimers};
 use crate::Data;
 use crate::key::Key;
 use crate::state::cold::{
     Choice, Cold, Disk, Hot, KEYS_AT_ONCE, Leaving, Measured, Sample, decode, heap_bytes,
 };
-use crate::state::{Frames, Layout, Schema, TimeDomain};
+use crate::state::{Frames, Layout, Schema, TimeDomain, encode_list};
 
 /// A window that exists.
 #[derive(Clone)]
@@ -86,11 +87,11 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
             |[w, key, contents, trigger]| {
                 let timers = Schema::list(Schema::tuple([Schema::I64, w.clone()]));
                 let live = Schema::tuple([w, Schema::optional(contents), Schema::optional(trigger)]);
-                Schema::list(Schema::tuple([key, Schema::list(live), timers.clone(), timers]))
+                Schema::tuple([key, Schema::list(live), timers.clone(), timers])
             },
         )?;
         for frame in restored.keyed(CONTENTS, reading.written())? {
-            let mut saved = reading.read::<Vec<Saved<K, W, C, S>>>(CONTENTS, &frame?.1)?.into_iter();
+            let mut saved = reading.read_list::<Saved<K, W, C, S>>(CONTENTS, &frame?.1)?.into_iter();
             while saved.len() > 0 {
                 cold.make_room(self, saved.len().min(KEYS_AT_ONCE))?;
                 saved.by_ref().take(KEYS_AT_ONCE).for_each(|of_key| self.add(of_key));
@@ -230,12 +231,18 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
                 let group = streamkeeper_dataflow::key_group::key_group(of_key.0.key_hash(), max_parallelism);
                 groups[usize::from(group)].push(of_key);
             }
-            let layout = Self::layout();
+            let (layout, codec) = (Self::layout(), Codec::of::<Saved<K, W, C, S>>());
             layout.write_types(writer)?;
             for (group, keys) in (0..).zip(groups) {
                 for keys in keys.chunks(FRAME_KEYS) {
                     let rows = keys.iter().map(|(_, windows, ..)| windows.len()).sum();
-                    writer.keyed_rows(CONTENTS, layout.text(), group, rows, encode(&keys)?);
+                    writer.keyed_rows(
+                        CONTENTS,
+                        layout.text(),
+                        group,
+                        rows,
+                        encode_list(CONTENTS, codec, keys)?,
+                    );
                 }
             }
             on_disk(writer)
@@ -278,6 +285,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Hot for Store<K, W, C, S> {
             leave.sort_by_key(|(_, slot, _)| *slot);
             leave.into_iter().peekable()
         });
+        let codec = Codec::of::<Saved<K, W, C, S>>();
         let (mut windows, mut own) = (Vec::new(), [Vec::new(), Vec::new()]);
         for (slot, (of_key, place)) in (0..).zip(self.slots.iter().zip(places.iter().copied())) {
             let (Some(of_key), Some(place)) = (of_key, place) else { continue };
@@ -290,7 +298,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Hot for Store<K, W, C, S> {
             }
             windows.clear();
             windows.extend(of_key.windows.iter().map(|live| (&live.window, &live.contents, &live.trigger)));
-            leaving.push(place, (0, Timestamp::MAX), &(&of_key.key, &windows, &own[0], &own[1]))?;
+            leaving.push(place, (0, Timestamp::MAX), codec, &(&of_key.key, &windows, &own[0], &own[1]))?;
         }
         Ok(())
     }
@@ -315,7 +323,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Hot for Store<K, W, C, S> {
     }
 
     fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
-        self.add(decode(entry)?.0);
+        self.add(decode(entry)?);
         Ok(())
     }
 }

@@ -6,6 +6,7 @@
 
 mod functions;
 mod on_disk;
+mod serde_types;
 mod windows;
 
 use std::collections::BTreeMap;

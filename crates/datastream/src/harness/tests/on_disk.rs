@@ -45,7 +45,7 @@ impl<A: Data, B: Data> Together for Either<Records<A>, Records<B>> {
 }
 
 /// The same operators without state, which may have so many bytes in memory.
-fn within<B: Feed, O: Data>(
+pub(super) fn within<B: Feed, O: Data>(
     of: &OperatorHarness<B, O>,
     bytes: usize,
     directory: &Path,

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use streamkeeper_dataflow::codec::{self, Codec, CodecError};
 use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::spill::{Snapshot, Spilled, key_group_of};
 use streamkeeper_dataflow::state::SnapshotFn;
@@ -45,12 +46,13 @@ impl Leaving {
         &mut self,
         place: u64,
         (state, end): (usize, Timestamp),
+        codec: &Codec,
         entry: &impl Serialize,
     ) -> OperatorResult<()> {
-        let (start, mut bytes) = (self.bytes.len(), std::mem::take(&mut self.bytes));
-        bytes.extend_from_slice(&end.to_le_bytes());
-        bytes.extend_from_slice(&(state as u32).to_le_bytes());
-        self.bytes = postcard::to_extend(entry, bytes).map_err(|e| {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(&end.to_le_bytes());
+        self.bytes.extend_from_slice(&(state as u32).to_le_bytes());
+        codec.encode(entry, &mut self.bytes).map_err(|e| {
             OperatorError::recoverable(format!("state that has no room in memory cannot be encoded: {e}"))
         })?;
         self.rows.push((place, start..self.bytes.len()));
@@ -71,15 +73,18 @@ pub(crate) fn entry_of(row: &[u8]) -> OperatorResult<(usize, &[u8])> {
     Ok((u32::from_le_bytes(*state) as usize, entry))
 }
 
-/// The value with which an entry begins, and the rest of it.
-pub(crate) fn decode<T: DeserializeOwned>(entry: &[u8]) -> OperatorResult<(T, &[u8])> {
-    postcard::take_from_bytes(entry).map_err(|e| {
-        OperatorError::fatal(format!(
-            "state that had no room in memory cannot be read as `{}`: {e}. Its type has to read all that it writes, which it does not with \
-             #[serde(skip_serializing_if)]",
-            std::any::type_name::<T>()
-        ))
-    })
+/// Decodes a spilled entry.
+pub(crate) fn decode<T: DeserializeOwned>(entry: &[u8]) -> OperatorResult<T> {
+    codec::decode(entry).map(|(value, _)| value).map_err(unreadable::<T>)
+}
+
+/// Decodes only the key with which a spilled entry starts.
+pub(crate) fn decode_key<K: DeserializeOwned>(entry: &[u8]) -> OperatorResult<K> {
+    codec::TupleReader::new(entry).and_then(|mut entry| entry.element()).map_err(unreadable::<K>)
+}
+
+fn unreadable<T>(error: CodecError) -> OperatorError {
+    OperatorError::fatal(format!("spilled state cannot be read as `{}`: {error}", std::any::type_name::<T>()))
 }
 
 /// An entry without what has expired of it; `None`: all has.

@@ -16,7 +16,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::time::Timestamp;
 
-pub(crate) use self::disk::{Disk, Hot, Leaving, Saved, Unexpired, decode, entry_of};
+pub(crate) use self::disk::{Disk, Hot, Leaving, Saved, Unexpired, decode, decode_key, entry_of};
 pub(crate) use self::room::{Choice, Measured, Room, Wanted};
 pub(crate) use self::size::{Sample, heap_bytes};
 use super::TimeDomain;

@@ -1,25 +1,17 @@
 //! What a checkpoint says of a type, so that state is never read as another.
 //!
-//! The shape of a type is found by its own `Deserialize`: it is run on made-up values, and asks for a struct with these fields, a
-//! sequence, a string … ([`probe`]); [`shape`] is what was learned. Invariant: the same type always gives the same text, in every
+//! The [`Shape`] of a type is found by running its `Deserialize` on made-up values. Invariant: the same type always gives the same text, in every
 //! process and build; two types that the codec would read differently give different ones, unless they refuse every made-up
 //! value.
-mod probe;
-mod shape;
 
 use std::any::type_name;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde::de::DeserializeOwned;
+use streamkeeper_dataflow::codec::{Codec, Shape, shape_of};
 use xxhash_rust::xxh3::xxh3_64;
 
-use probe::{Probe, Refused, Trace};
-use shape::Shape;
-
-use super::schema::Schema;
-
-/// Runs of `Deserialize` at most: one per variant of an enum, one per value that was refused.
-const MAX_RUNS: usize = 512;
+use super::schema::{Plain, Schema};
+use crate::Data;
 
 /// Length of a fingerprint; what is longer ends with a hash of the rest.
 const MAX_CHARS: usize = 240;
@@ -48,42 +40,48 @@ const MAX_CHARS: usize = 240;
 /// );
 /// ```
 pub fn fingerprint<T: DeserializeOwned>() -> String {
-    let (shape, whole) = trace::<T>(Trace::default());
+    describe::<T>().0
+}
+
+/// The fingerprint of `T`, and whether it covers the whole type.
+pub(super) fn describe<T: DeserializeOwned>() -> (String, bool) {
+    let (shape, is_whole) = shape_of::<T>();
     let mut text = shape.to_string();
-    if !whole {
+    if !is_whole {
         text.push_str(" of ");
         text.push_str(&short_name(type_name::<T>()));
     }
-    bounded(text)
+    (bounded(text), is_whole)
 }
 
-/// How values of `T` are written, if that can be found out. A field with other names (`#[serde(alias)]`) has its own here.
-pub(super) fn schema<T: DeserializeOwned>() -> Option<Schema> {
-    let (shape, whole) = trace::<T>(Trace::by_name());
-    if whole { shape.schema() } else { None }
+/// How values of `T` are written, if that can be found out. A field or variant with aliases has its own name here.
+pub(super) fn schema<T: Data>() -> Option<Schema> {
+    let codec = Codec::of::<T>();
+    if codec.is_self_describing() { Some(Schema::Opaque) } else { schema_of(codec.shape()?) }
 }
 
-/// The shape of `T`, and whether all of it was seen.
-fn trace<T: DeserializeOwned>(mut trace: Trace) -> (Shape, bool) {
-    let mut shape = Shape::Unseen;
-    for _ in 0..MAX_RUNS {
-        trace.begin_run();
-        // A type may refuse a made-up value by a panic as well.
-        let run = catch_unwind(AssertUnwindSafe(|| T::deserialize(Probe::new(&mut shape, &mut trace))));
-        let known = match run {
-            Ok(Ok(_)) => true,
-            Ok(Err(Refused::Recursion | Refused::OtherName)) => continue,
-            Ok(Err(Refused::Value | Refused::Twice(_))) | Err(_) => shape.try_other_value(trace.last_leaf()),
-            Ok(Err(Refused::Unsupported)) => false,
-        };
-        if shape.is_whole() {
-            return (shape, true);
+fn schema_of(shape: &Shape) -> Option<Schema> {
+    let named = |(name, part): &(&str, Shape)| Some(((*name).to_owned(), schema_of(part)?));
+    Some(match shape {
+        Shape::Unseen | Shape::Unsupported => return None,
+        Shape::Leaf { kind, .. } => Schema::Plain(Plain::of(kind)?),
+        Shape::Recursive(name) => Schema::Recursive((*name).to_owned()),
+        Shape::Option(inner) => Schema::optional(schema_of(inner)?),
+        Shape::Sequence(inner) => Schema::list(schema_of(inner)?),
+        Shape::Map(entry) => Schema::Map(Box::new((schema_of(&entry.0)?, schema_of(&entry.1)?))),
+        Shape::Array(inner, length) => Schema::Array(Box::new(schema_of(inner)?), *length),
+        Shape::Unit(_) => Schema::Unit,
+        Shape::Tuple(_, parts) if parts.is_empty() => Schema::Unit,
+        Shape::Tuple(name, parts) => {
+            Schema::Tuple((*name).to_owned(), parts.iter().map(schema_of).collect::<Option<_>>()?)
         }
-        if !known {
-            break;
+        Shape::Struct(name, fields) => {
+            Schema::Struct((*name).to_owned(), fields.iter().map(named).collect::<Option<_>>()?)
         }
-    }
-    (shape, false)
+        Shape::Enum(name, variants) => {
+            Schema::Enum((*name).to_owned(), variants.iter().map(named).collect::<Option<_>>()?)
+        }
+    })
 }
 
 /// A type's name without the paths of modules.

@@ -2,15 +2,16 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::state::{RestoredState, StateKind, StateWriter};
 
 use super::{Layout, Schema};
+use crate::Data;
 
 /// One variant that looks like a struct in a struct: its fingerprint does not tell.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 enum Event {
     Moved { by: i32 },
 }
 
 /// Its fingerprint is cut.
-#[derive(Debug, PartialEq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 struct Wide {
     a_rather_long_name_of_a_field: Vec<String>,
     another_rather_long_name_of_a_field: Vec<String>,
@@ -20,13 +21,13 @@ struct Wide {
     a_sixth_rather_long_name_of_a_field: u16,
 }
 
-#[derive(Debug, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Later {
     a_sixth_rather_long_name_of_a_field: u64,
     new: Option<String>,
 }
 
-fn layout<A: serde::de::DeserializeOwned, B: serde::de::DeserializeOwned>() -> Layout {
+fn layout<A: Data, B: Data>() -> Layout {
     Layout::default().words("pair of ").of::<A>().words(" and ").of::<B>()
 }
 

@@ -31,6 +31,8 @@ pub(crate) enum Schema {
     Recursive(String),
     /// A struct around one value, or an enum whose one variant looks like that: a fingerprint does not tell.
     Unclear(String, Box<Schema>),
+    /// The positional layout is not known. Only values in the self-describing format can be read.
+    Opaque,
 }
 
 impl Schema {

@@ -13,13 +13,26 @@ use serde::de::{
 
 use super::{Plain, Schema};
 
-/// What the codec has written.
-pub(super) type Input<'de> = postcard::Deserializer<'de, postcard::de_flavors::Slice<'de>>;
+/// A value in the positional format.
+pub(super) struct Input<'de> {
+    bytes: postcard::Deserializer<'de, postcard::de_flavors::Slice<'de>>,
+    /// The names of the fields that the new type does not read.
+    dropped: Vec<String>,
+    /// The current value is inside a dropped field.
+    is_dropping: bool,
+}
 
-/// Reads a value that was written as `schema` says.
-pub(crate) fn read<T: DeserializeOwned>(schema: &Schema, bytes: &[u8]) -> Result<T, String> {
-    let mut input = postcard::Deserializer::from_bytes(bytes);
-    T::deserialize(Reader { schema, around: None, input: &mut input }).map_err(|fault| fault.to_string())
+/// Reads a value that was written as `schema` says, and returns it with the remaining bytes. Adds the fields that `T` lacks to `dropped`.
+pub(crate) fn read<'a, T: DeserializeOwned>(
+    schema: &Schema,
+    bytes: &'a [u8],
+    dropped: &mut Vec<String>,
+) -> Result<(T, &'a [u8]), String> {
+    let bytes = postcard::Deserializer::from_bytes(bytes);
+    let mut input = Input { bytes, dropped: std::mem::take(dropped), is_dropping: false };
+    let value = T::deserialize(Reader { schema, around: None, input: &mut input });
+    *dropped = input.dropped;
+    Ok((value.map_err(|fault| fault.to_string())?, input.bytes.finalize().map_err(|e| e.to_string())?))
 }
 
 /// Why a value cannot be read, and in which field.
@@ -56,7 +69,7 @@ impl Fault {
 
 /// The next plain value.
 pub(super) fn next<'de, T: Deserialize<'de>>(input: &mut Input<'de>) -> Result<T, Fault> {
-    T::deserialize(input).map_err(|error| Fault::custom(format_args!("it is damaged: {error}")))
+    T::deserialize(&mut input.bytes).map_err(|error| Fault::custom(format_args!("it is damaged: {error}")))
 }
 
 /// How many elements follow.
@@ -177,7 +190,9 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
                 whole(value, fields.fields.len())
             }
             Schema::Enum(..) => Err(Fault::custom("it was an enum")),
-            Schema::Recursive(_) | Schema::Unclear(..) => Err(Fault::custom("it is not known what it was")),
+            Schema::Recursive(_) | Schema::Unclear(..) | Schema::Opaque => {
+                Err(Fault::custom("it is not known what it was"))
+            }
         }
     }
 
@@ -284,14 +299,25 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     /// What nobody asks for is read all the same, to find what comes behind it.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
-        let this = self.resolved()?;
-        match this.schema {
+        let Self { schema, around, input } = self;
+        let was_dropping = std::mem::replace(&mut input.is_dropping, true);
+        if !was_dropping
+            && let Some(Around { schema: Schema::Struct(_, fields), .. }) = around
+            && let Some((name, _)) = fields.iter().find(|(_, field)| std::ptr::eq(field, schema))
+            && !input.dropped.contains(name)
+        {
+            input.dropped.push(name.clone());
+        }
+        let this = Reader { schema, around, input: &mut *input }.resolved()?;
+        let value = match this.schema {
             Schema::Enum(..) => this.deserialize_enum("", &[], visitor),
             Schema::Unclear(name, _) => Err(Fault::custom(format_args!(
                 "the checkpoint does not say whether `{name}` was a struct or an enum: keep the field until the next checkpoint"
             ))),
             _ => this.deserialize_any(visitor),
-        }
+        };
+        input.is_dropping = was_dropping;
+        value
     }
 
     fn is_human_readable(&self) -> bool {

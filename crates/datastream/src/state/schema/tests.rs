@@ -2,8 +2,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Plain, Schema, parse, read};
+use super::{Plain, Schema, parse};
 use crate::state::fingerprint::{fingerprint, schema};
+
+fn read<T: serde::de::DeserializeOwned>(schema: &Schema, bytes: &[u8]) -> Result<T, String> {
+    super::read(schema, bytes, &mut Vec::new()).map(|(value, _)| value)
+}
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 enum Payment {
@@ -39,7 +43,7 @@ fn order(id: u32, next: Option<Order>) -> Order {
 /// What a text says of a type is what is known of the type itself, unless it is unclear.
 #[test]
 fn a_fingerprint_says_how_values_were_written() {
-    fn both<T: serde::de::DeserializeOwned>() -> (Schema, Schema) {
+    fn both<T: crate::Data>() -> (Schema, Schema) {
         let text = fingerprint::<T>();
         let (said, rest) = parse(&text).unwrap_or_else(|| panic!("{text}"));
         assert_eq!(rest, "", "{text}");
@@ -146,7 +150,7 @@ fn what_does_not_fit_is_refused_and_named() {
     assert!(read::<(u32, f64)>(&schema, &bytes[..3]).is_err(), "damaged");
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Renamed {
     #[serde(alias = "a", alias = "first")]
     number: i64,

@@ -2,11 +2,9 @@
 
 use std::fmt::{Display, Formatter, Result};
 
-use crate::state::schema::{Plain, Schema};
-
 /// A type's encoding, as far as it was seen.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Shape {
+pub enum Shape {
     Unseen,
     /// A plain value. `run` is when it was last asked for, `attempt` which value it is given.
     Leaf {
@@ -26,7 +24,7 @@ pub(super) enum Shape {
     Struct(&'static str, Vec<(&'static str, Shape)>),
     Enum(&'static str, Vec<(&'static str, Shape)>),
     Unit(&'static str),
-    /// The codec has no form for it.
+    /// The type needs a self-describing format here.
     Unsupported,
 }
 
@@ -43,29 +41,21 @@ impl Shape {
         }
     }
 
-    /// The same as data.
-    pub(super) fn schema(&self) -> Option<Schema> {
-        let named = |(name, part): &(&str, Self)| Some(((*name).to_owned(), part.schema()?));
-        Some(match self {
-            Self::Unseen | Self::Unsupported => return None,
-            Self::Leaf { kind, .. } => Schema::Plain(Plain::of(kind)?),
-            Self::Recursive(name) => Schema::Recursive((*name).to_owned()),
-            Self::Option(inner) => Schema::optional(inner.schema()?),
-            Self::Sequence(inner) => Schema::list(inner.schema()?),
-            Self::Map(entry) => Schema::Map(Box::new((entry.0.schema()?, entry.1.schema()?))),
-            Self::Array(inner, length) => Schema::Array(Box::new(inner.schema()?), *length),
-            Self::Unit(_) => Schema::Unit,
-            Self::Tuple(_, parts) if parts.is_empty() => Schema::Unit,
-            Self::Tuple(name, parts) => {
-                Schema::Tuple((*name).to_owned(), parts.iter().map(Self::schema).collect::<Option<_>>()?)
+    /// Calls `visit` for this shape and all shapes inside it.
+    pub(super) fn visit(&mut self, visit: &mut dyn FnMut(&mut Self)) {
+        visit(self);
+        match self {
+            Self::Option(inner) | Self::Sequence(inner) | Self::Array(inner, _) => inner.visit(visit),
+            Self::Map(entry) => {
+                entry.0.visit(visit);
+                entry.1.visit(visit);
             }
-            Self::Struct(name, fields) => {
-                Schema::Struct((*name).to_owned(), fields.iter().map(named).collect::<Option<_>>()?)
+            Self::Tuple(_, parts) => parts.iter_mut().for_each(|part| part.visit(visit)),
+            Self::Struct(_, parts) | Self::Enum(_, parts) => {
+                parts.iter_mut().for_each(|(_, part)| part.visit(visit));
             }
-            Self::Enum(name, variants) => {
-                Schema::Enum((*name).to_owned(), variants.iter().map(named).collect::<Option<_>>()?)
-            }
-        })
+            Self::Unseen | Self::Leaf { .. } | Self::Recursive(_) | Self::Unit(_) | Self::Unsupported => {}
+        }
     }
 
     /// A value of it cannot be made up: it holds another of itself.

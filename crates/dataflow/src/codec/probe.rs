@@ -1,6 +1,6 @@
 //! A deserializer that learns what it is asked for, and answers with made-up values.
 //!
-//! It asks to be treated as the state's codec is: structs are sequences, enums are numbered, nothing is self-describing.
+//! It behaves like the positional format: structs are sequences, enums are numbered, nothing is self-describing.
 
 use std::any::type_name;
 use std::collections::HashMap;
@@ -31,12 +31,23 @@ pub(super) struct Trace {
     asked: u64,
     run_began: u64,
     /// How often each variant of an enum was tried.
-    tried: HashMap<&'static str, Vec<u32>>,
+    pub(super) tried: HashMap<&'static str, Vec<u32>>,
     /// A variant of an enum that does not lead back to it.
     ends: HashMap<&'static str, (usize, Shape)>,
     /// Structs are asked for their fields by name, to learn which names are of the same field.
     by_name: bool,
     names: HashMap<&'static str, Names>,
+    /// The enums that list more names than they have variants, because of aliases. Learned only `by_name`.
+    aliased: HashMap<&'static str, AliasedEnum>,
+    /// The shape is known, and variants are chosen in turn.
+    is_sampling: bool,
+}
+
+struct AliasedEnum {
+    name: &'static str,
+    /// The names and aliases of all variants.
+    names: &'static [&'static str],
+    variants: usize,
 }
 
 /// What is known of the names of a struct's fields.
@@ -52,6 +63,17 @@ impl Trace {
     /// One that learns the own names of fields.
     pub(super) fn by_name() -> Self {
         Self { by_name: true, ..Self::default() }
+    }
+
+    pub(super) fn begin_sampling(&mut self) {
+        self.is_sampling = true;
+        self.tried.clear();
+    }
+
+    /// All names and aliases of the enum whose shape has the variants `listed`; `None` if no aliases were found.
+    pub(super) fn names_with_aliases(&self, name: &str, listed: &[&str]) -> Option<&'static [&'static str]> {
+        let is_it = |known: &&AliasedEnum| known.name == name && known.names[..known.variants] == *listed;
+        self.aliased.values().find(is_it).map(|known| known.names)
     }
 
     pub(super) fn begin_run(&mut self) {
@@ -83,6 +105,8 @@ pub(super) enum Refused {
     Twice(&'static str),
     /// It was found out that two names are of one field; the next run knows.
     OtherName,
+    /// The enum has no variant with this index.
+    NoSuchVariant,
 }
 
 impl Display for Refused {
@@ -334,7 +358,10 @@ impl<'de> EnumAccess<'de> for Variant<'_> {
 
     fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Refused> {
         let index: U32Deserializer<Refused> = (self.index as u32).into_deserializer();
-        Ok((seed.deserialize(index)?, self))
+        let by_name = self.trace.by_name;
+        let variant =
+            seed.deserialize(index).map_err(|e| if by_name { Refused::NoSuchVariant } else { e })?;
+        Ok((variant, self))
     }
 }
 
@@ -402,8 +429,10 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
+        // A UUID needs 16 bytes. Fingerprints were always taken with none.
+        let bytes: &[u8] = if self.trace.by_name { &[0; 16] } else { &[] };
         self.leaf("bytes")?;
-        visitor.visit_borrowed_bytes(&[])
+        visitor.visit_borrowed_bytes(bytes)
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
@@ -507,14 +536,24 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         let first = || Shape::Enum(name, variants.iter().map(|variant| (*variant, Shape::Unseen)).collect());
         self.within::<V, _>(name, first, |shape, trace| {
             let Shape::Enum(_, parts) = shape else { return Err(Refused::Unsupported) };
+            if let Some(known) = trace.aliased.get(identity) {
+                parts.truncate(known.variants);
+            }
             // A variant that is not known yet, the one that was tried least; else one that does not lead back here.
             let tried = trace.tried.entry(identity).or_insert_with(|| vec![0; parts.len()]);
-            let unknown = (0..parts.len()).filter(|i| !parts[*i].1.is_whole()).min_by_key(|i| tried[*i]);
+            let is_wanted = |i: &usize| trace.is_sampling || !parts[*i].1.is_whole();
+            let unknown = (0..parts.len()).filter(is_wanted).min_by_key(|i| tried[*i]);
             let index = unknown.or_else(|| parts.iter().position(|(_, part)| !part.never_ends()));
             let index = index.ok_or(Refused::Unsupported)?;
             tried[index] += 1;
             let part = &mut parts[index].1;
-            let value = visitor.visit_enum(Variant { index, shape: part, trace })?;
+            let value = match visitor.visit_enum(Variant { index, shape: part, trace }) {
+                Err(Refused::NoSuchVariant) => {
+                    trace.aliased.insert(identity, AliasedEnum { name, names: variants, variants: index });
+                    return Err(Refused::OtherName);
+                }
+                value => value?,
+            };
             if part.is_whole() && !part.never_ends() {
                 trace.ends.entry(identity).or_insert_with(|| (index, part.clone()));
             }
@@ -522,7 +561,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         })
     }
 
-    /// Only what is self-describing asks for this, which the codec is not.
+    /// Only what is self-describing asks for this, which the positional format is not.
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Refused> {
         *self.shape = Shape::Unsupported;
         Err(Refused::Unsupported)

@@ -1,0 +1,84 @@
+//! Finds the stored fields that a changed type no longer reads.
+//!
+//! Serde buffers `tag`, `untagged` and `flatten` values and drops their unknown fields unseen. So a tagged value is encoded again, and its field names
+//! are compared. A missing name was dropped, and not read through an alias, if the value stays the same when the name is garbled.
+
+use std::collections::HashMap;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::decoder::{Decoder, StoredField};
+use super::{CodecError, MAGIC, decode, has_same_bytes, to_tagged};
+
+/// How many occurrences of a name are tested before it counts as an alias.
+const MAX_TRIALS: usize = 16;
+
+/// The fields that were dropped from the values of one state.
+#[derive(Debug, Clone, Default)]
+pub struct DroppedFields {
+    /// Their names, each once, in the order in which they were found.
+    pub names: Vec<String>,
+    aliases: Vec<String>,
+}
+
+impl DroppedFields {
+    /// Adds the fields of the tagged value `stored` that are not in `value`, which was decoded from it.
+    ///
+    /// # Errors
+    /// When `value` cannot be serialized.
+    pub fn compare<T: Serialize + DeserializeOwned>(
+        &mut self,
+        stored: &[u8],
+        value: &T,
+    ) -> Result<(), CodecError> {
+        let current = to_tagged(value)?;
+        if has_same_bytes(stored, &current) {
+            return Ok(());
+        }
+        self.find(stored, &current, &|garbled| {
+            decode::<T>(garbled).and_then(|(value, _)| to_tagged(&value)).ok()
+        })
+    }
+
+    fn find(
+        &mut self,
+        stored: &[u8],
+        current: &[u8],
+        rewrite: &dyn Fn(&[u8]) -> Option<Vec<u8>>,
+    ) -> Result<(), CodecError> {
+        let fields = fields_of(stored)?;
+        let mut surplus: HashMap<&str, isize> = HashMap::new();
+        fields.iter().for_each(|field| *surplus.entry(field.name).or_default() += 1);
+        fields_of(current)?.iter().for_each(|field| *surplus.entry(field.name).or_default() -= 1);
+        let is_unread = |field: &StoredField<'_>| {
+            let (mut garbled, end) = (stored.to_vec(), stored.len() - field.from_value);
+            garbled[end - field.name.len()..end].fill(b'?');
+            rewrite(&garbled).is_some_and(|bytes| has_same_bytes(&bytes, current))
+        };
+        // The fields inside a dropped field are not reported by themselves.
+        let mut after_dropped = usize::MAX;
+        for field in fields.iter().filter(|field| surplus[field.name] > 0) {
+            let is_in = |names: &[String]| names.iter().any(|name| name == field.name);
+            if field.from_value > after_dropped || is_in(&self.aliases) {
+                continue;
+            }
+            if !is_in(&self.names) {
+                let occurrences = fields.iter().filter(|other| other.name == field.name);
+                if !occurrences.take(MAX_TRIALS).any(is_unread) {
+                    self.aliases.push(field.name.to_owned());
+                    continue;
+                }
+                self.names.push(field.name.to_owned());
+            }
+            after_dropped = field.after_value;
+        }
+        Ok(())
+    }
+}
+
+fn fields_of(tagged: &[u8]) -> Result<Vec<StoredField<'_>>, CodecError> {
+    let mut fields = Vec::new();
+    Decoder::new(&tagged[MAGIC.len()..]).list_fields(&mut fields)?;
+    Ok(fields)
+}

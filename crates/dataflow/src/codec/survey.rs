@@ -1,0 +1,147 @@
+//! Learns how a type is encoded, by running its `Deserialize` on made-up values ([`probe`](super::probe)) and writing the results back.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::encoder::{Arities, Encoder, VariantName};
+use super::probe::{Probe, Refused, Trace};
+use super::{Shape, Strategy, round_trips};
+
+/// Bounds the runs of `Deserialize`: there is one per enum variant, and one per rejected value.
+const MAX_RUNS: usize = 512;
+
+/// One run of a type's `Deserialize`.
+type Run<'a> = &'a mut dyn FnMut(Probe<'_>) -> Result<(), Refused>;
+
+/// The result of [`survey`].
+pub(super) struct Survey {
+    pub(super) strategy: Strategy,
+    pub(super) arities: Arities,
+    pub(super) shape: Option<Shape>,
+}
+
+/// The shape of `T`, and whether all of it was seen. Aliases are not resolved. State fingerprints are made from it, so it must never change.
+pub fn shape_of<T: DeserializeOwned>() -> (Shape, bool) {
+    explore(&mut Trace::default(), &mut |probe| T::deserialize(probe).map(drop))
+}
+
+/// Decides how values of `T` are encoded. The positional format is trusted if a sample of every variant survives a round trip.
+pub(super) fn survey<T: Serialize + DeserializeOwned>() -> Survey {
+    let mut trace = Trace::by_name();
+    let (mut shape, is_whole) = explore(&mut trace, &mut |probe| T::deserialize(probe).map(drop));
+    let (mut is_symmetric, mut variants, mut arities) = (true, Vec::new(), Arities::default());
+    let is_sampled = is_whole
+        && sample(&mut shape, &mut trace, &mut |probe| {
+            let (value, mut bytes) = (T::deserialize(probe)?, Vec::new());
+            is_symmetric &= value.serialize(&mut Encoder::<false>::new(&mut bytes, &arities)).is_ok()
+                && matches!(round_trips::<T>(&bytes, false), Ok(true));
+            let mut encoder = Encoder::<true>::new(&mut bytes, &arities);
+            encoder.variants = Some(Vec::new());
+            is_symmetric &= value.serialize(&mut encoder).is_ok();
+            variants.extend(encoder.variants.into_iter().flatten());
+            Ok(())
+        });
+    let (mut needs_tags, mut has_names) = (false, true);
+    shape.visit(&mut |shape| match shape {
+        Shape::Unsupported => needs_tags = true,
+        Shape::Tuple(name, fields) if !name.is_empty() => arities.tuples.push((*name, fields.len())),
+        Shape::Enum(name, parts) => {
+            has_names &= resolve_aliases(name, parts, &trace, &variants);
+            arities.enums.push((*name, parts.len()));
+            for (variant, part) in parts {
+                if let Shape::Tuple("", fields) = part {
+                    arities.tuples.push((*variant, fields.len()));
+                }
+            }
+        }
+        _ => {}
+    });
+    for list in [&mut arities.enums, &mut arities.tuples] {
+        list.sort_unstable();
+        list.dedup();
+    }
+    let strategy = match is_sampled && is_symmetric {
+        _ if needs_tags => Strategy::Tagged,
+        true => Strategy::Trusted,
+        false => Strategy::Verified,
+    };
+    Survey { strategy, arities, shape: (is_whole && has_names && !needs_tags).then_some(shape) }
+}
+
+/// Runs once. A type may also reject a made-up value by panicking.
+fn run_once(shape: &mut Shape, trace: &mut Trace, run: Run<'_>) -> Result<(), Refused> {
+    trace.begin_run();
+    catch_unwind(AssertUnwindSafe(|| run(Probe::new(shape, trace)))).unwrap_or(Err(Refused::Value))
+}
+
+/// Runs until the whole shape was seen, if that is possible.
+fn explore(trace: &mut Trace, run: Run<'_>) -> (Shape, bool) {
+    let mut shape = Shape::Unseen;
+    for _ in 0..MAX_RUNS {
+        let can_continue = match run_once(&mut shape, trace, run) {
+            Ok(()) => true,
+            Err(Refused::Recursion | Refused::OtherName) => continue,
+            Err(Refused::Value | Refused::Twice(_)) => shape.try_other_value(trace.last_leaf()),
+            Err(Refused::Unsupported | Refused::NoSuchVariant) => false,
+        };
+        if shape.is_whole() {
+            return (shape, true);
+        }
+        if !can_continue {
+            break;
+        }
+    }
+    (shape, false)
+}
+
+/// Runs until every variant of a known shape was part of a complete value. Returns whether that succeeded.
+fn sample(shape: &mut Shape, trace: &mut Trace, run: Run<'_>) -> bool {
+    trace.begin_sampling();
+    let mut has_sample = false;
+    for _ in 0..MAX_RUNS {
+        let tried = trace.tried.clone();
+        match run_once(shape, trace, run) {
+            Ok(()) => has_sample = true,
+            // A variant that contains its enclosing struct has no finite sample.
+            Err(Refused::Recursion | Refused::OtherName) => {}
+            Err(Refused::Value | Refused::Twice(_)) if shape.try_other_value(trace.last_leaf()) => {
+                trace.tried = tried;
+                continue;
+            }
+            Err(_) => return false,
+        }
+        if has_sample && trace.tried.values().flatten().all(|runs| *runs > 0) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Gives each variant its own name. `Deserialize` lists names and aliases without telling them apart, so only `Serialize` knows. Returns false if
+/// a name stays unknown.
+fn resolve_aliases(
+    name: &str,
+    parts: &mut [(&'static str, Shape)],
+    trace: &Trace,
+    written: &[VariantName],
+) -> bool {
+    let listed: Vec<&'static str> = parts.iter().map(|(variant, _)| *variant).collect();
+    let with_aliases = trace.names_with_aliases(name, &listed);
+    let accepted = with_aliases.unwrap_or(&listed);
+    (0..).zip(parts).all(|(index, (variant, _))| {
+        let mut own: Vec<&'static str> = written
+            .iter()
+            .filter(|(of, at, own)| (*of, *at) == (name, index) && accepted.contains(own))
+            .map(|(.., own)| *own)
+            .collect();
+        own.sort_unstable();
+        own.dedup();
+        match own[..] {
+            [own] => *variant = own,
+            _ => return with_aliases.is_none(),
+        }
+        true
+    })
+}

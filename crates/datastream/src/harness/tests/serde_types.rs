@@ -1,0 +1,237 @@
+//! Keys and values that need a self-describing format survive spilling and restores, in every kind of state.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use streamkeeper_dataflow::batch::Records;
+use streamkeeper_dataflow::state::{RestoredState, StateWriter};
+use streamkeeper_dataflow::time::Timestamp;
+
+use super::on_disk::within;
+use crate::harness::OperatorHarness;
+use crate::state::{
+    ListState, MapState, OperatorStateReader, OperatorStateWriter, StateDescriptor, StateTtlConfig,
+    ValueState,
+};
+use crate::window::{EventTimeSessionWindows, TumblingEventTimeWindows};
+use crate::{
+    BroadcastDescriptor, Collector, Data, DataStream, KeyHash, KeyedContext, KeyedProcessFunction,
+    MapStateDescriptor, OpenContext, ProcessContext, ProcessFunction, Result, TimeDomain,
+};
+
+const KEYS: u64 = 600;
+const BUDGET: usize = 40_000;
+
+/// Half of the keys skip a field, so that frames mix both formats.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+struct Id {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    region: Option<u8>,
+    number: u64,
+}
+
+impl KeyHash for Id {
+    fn key_hash(&self) -> u64 {
+        self.number.key_hash()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Detail {
+    Empty,
+    Json { value: Value },
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Event {
+    id: Id,
+    #[serde(flatten)]
+    detail: Detail,
+}
+
+/// A key and the events that were collected for it.
+type Row = (Id, Vec<Event>);
+
+fn row(number: u64, round: i64) -> Row {
+    let id = Id { region: number.is_multiple_of(2).then_some(1), number };
+    let detail = match number % 3 {
+        0 => Detail::Empty,
+        _ => Detail::Json { value: json!({ "round": round, "padding": "x".repeat(100) }) },
+    };
+    (id.clone(), vec![Event { id, detail }])
+}
+
+fn concat((id, mut first): Row, (_, second): Row) -> Row {
+    first.extend(second);
+    (id, first)
+}
+
+/// Collects the events of a key in several states, and emits them by a timer.
+#[derive(Clone)]
+struct Collect(Option<StateTtlConfig>);
+
+impl KeyedProcessFunction<Id, Row> for Collect {
+    type Out = Row;
+    type State = (ValueState<Event>, ListState<Event>, MapState<Id, Event>);
+
+    fn open(&mut self, context: &mut OpenContext<'_, Id>) -> Result<Self::State> {
+        let state = |name| StateDescriptor { ttl: self.0, ..StateDescriptor::new(name) };
+        Ok((
+            context.value_state(state("last"))?,
+            context.list_state(state("all"))?,
+            context.map_state(state("map"))?,
+        ))
+    }
+
+    fn process_element(
+        &mut self,
+        (id, events): Row,
+        (last, all, map): &mut Self::State,
+        context: &mut KeyedContext<'_, Id>,
+        _: &mut Collector<Row>,
+    ) -> Result {
+        assert_eq!(last.value(), all.list().pop());
+        assert_eq!(last.value(), map.get(&id));
+        last.update(events[0].clone());
+        all.add(events[0].clone());
+        map.put(id, events[0].clone());
+        context.register_event_time_timer(100);
+        Ok(())
+    }
+
+    fn on_timer(
+        &mut self,
+        _: Timestamp,
+        _: TimeDomain,
+        (_, all, _): &mut Self::State,
+        context: &mut KeyedContext<'_, Id>,
+        out: &mut Collector<Row>,
+    ) -> Result {
+        out.collect((context.current_key().clone(), all.list()));
+        Ok(())
+    }
+}
+
+#[test]
+fn keyed_state_timers_and_windows_spill_and_restore() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (key, second) = (|(id, _): &Row| id.clone(), Duration::from_secs(1));
+    let process = |ttl| OperatorHarness::new(|rows| rows.key_by(key).process(Collect(ttl)));
+    let tumbling = TumblingEventTimeWindows::of(second);
+    let sessions = EventTimeSessionWindows::with_gap(second);
+    let harnesses = [
+        ("process", process(None)),
+        ("time to live", process(Some(StateTtlConfig::new(second)))),
+        ("reduce", OperatorHarness::new(|rows| rows.key_by(key).reduce(concat))),
+        ("tumbling", OperatorHarness::new(|rows| rows.key_by(key).window(tumbling).reduce(concat))),
+        ("sessions", OperatorHarness::new(|rows| rows.key_by(key).window(sessions).reduce(concat))),
+    ];
+    let expected: Vec<Row> = (0..KEYS).map(|number| concat(row(number, 0), row(number, 1))).collect();
+    for (name, harness) in harnesses {
+        let template = within(&harness.expect("opens"), BUDGET, directory.path());
+        let (mut task, mut out) = (template.subtask(0, 1).expect("opens"), Vec::new());
+        for round in 0..2 {
+            for first in (0..KEYS).step_by(20) {
+                task.push_all((first..first + 20).map(|number| (row(number, round), round))).expect(name);
+            }
+            out.extend(task.take_records());
+            let snapshot = task.snapshot().expect(name);
+            let has_spilled = snapshot.num_bytes() > template.context.memory.used();
+            assert!(round == 0 || has_spilled, "{name} has not spilled");
+            drop(task);
+            task = template.restore(&snapshot, 0, 1).expect(name);
+        }
+        task.finish().expect(name);
+        out.extend(task.take_records());
+        let mut out: Vec<Row> = out.into_iter().map(|(row, _)| row).filter(|row| row.1.len() > 1).collect();
+        out.sort_by_key(|(id, _)| id.number);
+        assert!(out == expected, "{name}");
+    }
+}
+
+/// Stores its input in both kinds of operator state, and emits what it has restored.
+#[derive(Clone)]
+struct Remember<V>(Vec<V>, Vec<V>);
+
+impl<V: Data + Sync> ProcessFunction<V> for Remember<V> {
+    type Out = V;
+
+    fn initialize_state(&mut self, state: &OperatorStateReader<'_>) -> Result {
+        self.1 = [state.list_state::<V>("list")?, state.union_list_state::<V>("union")?].concat();
+        Ok(())
+    }
+
+    fn snapshot_state(&mut self, state: &mut OperatorStateWriter) -> Result {
+        state.list_state("list", self.0.clone())?;
+        state.union_list_state("union", self.0.clone())
+    }
+
+    fn process_element(&mut self, value: V, _: &mut ProcessContext<'_>, out: &mut Collector<V>) -> Result {
+        self.0.push(value);
+        self.1.drain(..).for_each(|restored| out.collect(restored));
+        Ok(())
+    }
+}
+
+fn remember<V: Data + Sync>() -> OperatorHarness<Records<V>, V> {
+    OperatorHarness::new(|values| values.process(Remember(Vec::new(), Vec::new()))).expect("opens")
+}
+
+#[test]
+fn operator_state_restores() {
+    let mut task = remember();
+    task.push(row(1, 0), 0).expect("runs");
+    let snapshot = task.snapshot().expect("is captured");
+    let mut task = task.restore(&snapshot, 0, 1).expect("restores");
+    task.push(row(2, 0), 0).expect("runs");
+    assert_eq!(task.take_records(), [(row(1, 0), 0), (row(1, 0), 0)]);
+}
+
+#[test]
+fn broadcast_state_restores() {
+    let descriptor = MapStateDescriptor::<Id, Vec<Event>>::new("rules");
+    let mut state = descriptor.restore(&RestoredState::default()).expect("is empty");
+    let (id, events) = row(1, 0);
+    state.put(id.clone(), events.clone());
+    let mut writer = StateWriter::new("op");
+    descriptor.snapshot(state)(&mut writer).expect("is written");
+    let restored = RestoredState::share(&writer.into_segments(), 0, 1, |_| true).expect("one fingerprint");
+    assert_eq!(descriptor.restore(&restored).expect("restores").get(&id), Some(&events));
+}
+
+#[test]
+fn records_of_asynchronous_calls_restore() {
+    let harness = |is_answered: bool| {
+        let call = move |row: Row| async move {
+            if !is_answered {
+                std::future::pending::<()>().await;
+            }
+            Ok(Some(row))
+        };
+        OperatorHarness::new(|rows: DataStream<Row>| rows.ordered_wait(call, Duration::ZERO, 10))
+            .expect("opens")
+    };
+    let mut task = harness(false);
+    task.push(row(1, 0), 0).expect("runs");
+    let mut task = harness(true).restore(&task.snapshot().expect("is captured"), 0, 1).expect("restores");
+    task.drain(Duration::from_secs(60)).expect("is answered");
+    assert_eq!(task.take_records(), [(row(1, 0), 0)]);
+}
+
+#[test]
+fn state_that_could_not_be_restored_fails_the_checkpoint() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Tags {
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<u8>,
+    }
+    let reduce = OperatorHarness::new(|tags| tags.key_by(|_: &Tags| ()).reduce(|first, _| first));
+    for (state, mut task) in [("`value`", reduce.expect("opens")), ("`list`", remember())] {
+        task.push(Tags { tags: Vec::new() }, 0).expect("runs");
+        let error = task.snapshot().expect_err("it would be unreadable").to_string();
+        let parts = [state, "Tags", "`tags`", "#[serde(skip_serializing_if)]", "#[serde(default)]"];
+        assert!(parts.iter().all(|part| error.contains(part)), "{error}");
+    }
+}

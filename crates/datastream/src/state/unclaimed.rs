@@ -1,0 +1,219 @@
+//! State in a checkpoint that its operator no longer declares, for example after a rename.
+//!
+//! Invariant: such state is reported by name, and copied unchanged into every later checkpoint, unless the user has allowed to drop it or the
+//! operator writes new state under that name. It is read when the operator opens, because the restored checkpoint may be deleted later.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::state::{SnapshotFn, StateKind, StateWriter};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+
+use super::{Layout, TimeDomain};
+
+/// How much unclaimed state one subtask of an operator holds in memory. The rest is spilled.
+const MAX_BYTES_IN_MEMORY: usize = 256 << 10;
+
+/// How much keyed state is passed to the checkpoint's writer before it is flushed.
+const FLUSH_BYTES: usize = 4 << 20;
+
+/// Whether a job drops unclaimed state. Operators share it from when they are defined; it is set when the job starts.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct UnclaimedPolicy(Arc<AtomicBool>);
+
+impl UnclaimedPolicy {
+    pub(crate) fn set_drop(&self, drop: bool) {
+        self.0.store(drop, Ordering::Relaxed);
+    }
+
+    fn drops(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The unclaimed states of one subtask of an operator.
+pub(crate) struct UnclaimedStates {
+    policy: UnclaimedPolicy,
+    states: Arc<Vec<CarriedState>>,
+}
+
+#[derive(Clone)]
+struct CarriedState {
+    name: String,
+    kind: StateKind,
+    layout: Layout,
+    frames: Vec<(u16, Payload)>,
+    /// The operator has written a state of this name since.
+    is_replaced: Arc<AtomicBool>,
+}
+
+#[derive(Clone)]
+enum Payload {
+    InMemory(Vec<u8>),
+    Spilled { file: Arc<File>, offset: u64, length: usize },
+}
+
+impl UnclaimedStates {
+    pub(crate) fn new(policy: UnclaimedPolicy) -> Self {
+        Self { policy, states: Arc::default() }
+    }
+
+    /// Takes what the operator has not read when it was opened or reassigned with `context`.
+    pub(crate) fn collect(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        let mut states: Vec<_> =
+            self.states.iter().filter_map(|state| state.keyed_in(&context.kept)).collect();
+        let (restored, mut spool) = (&context.restored, Spool::new(context.memory.directory()));
+        for (name, kind, fingerprint) in restored.unclaimed() {
+            if !self.report(name, &context.name) || (kind == StateKind::Union && context.subtask != 0) {
+                continue;
+            }
+            let mut store = |key_group: u16, bytes: &[u8]| match spool.store(bytes) {
+                Ok(payload) => Ok((key_group, payload)),
+                Err(error) => {
+                    Err(OperatorError::io(format_args!("cannot spill unclaimed state `{name}`"), &error))
+                }
+            };
+            let frames: OperatorResult<Vec<_>> = match kind {
+                StateKind::Keyed => restored
+                    .keyed(name, fingerprint)?
+                    .map(|frame| frame.and_then(|(key_group, bytes)| store(key_group, &bytes)))
+                    .collect(),
+                StateKind::List => restored.list(name, fingerprint)?.map(|item| store(0, item)).collect(),
+                StateKind::Union => restored.union(name, fingerprint)?.map(|item| store(0, item)).collect(),
+            };
+            let layout = Layout::stored(restored, fingerprint)?;
+            let (name, is_replaced) = (name.to_owned(), Arc::default());
+            states.push(CarriedState { name, kind, layout, frames: frames?, is_replaced });
+        }
+        self.states = Arc::new(states);
+        Ok(())
+    }
+
+    /// Reports an unclaimed state. Returns whether it is carried.
+    fn report(&self, name: &str, operator: &str) -> bool {
+        let is_internal = name.starts_with('$');
+        let is_pending_work =
+            name == crate::async_io::STATE || TimeDomain::BOTH.iter().any(|domain| domain.state() == name);
+        let outcome = match (is_internal, self.policy.drops()) {
+            // Watermarks and type descriptions are not user data.
+            (true, _) if !is_pending_work => return false,
+            (true, _) => "It is dropped, because this kind of operator has no timers or asynchronous calls",
+            (false, true) => "It is dropped (--allow-non-restored-state)",
+            (false, false) => {
+                "It stays in later checkpoints: declare it under this name to use it, or start with --allow-non-restored-state to \
+                 drop it"
+            }
+        };
+        notice::warn(format_args!(
+            "the checkpoint has state `{name}` that operator `{operator}` does not declare. {outcome}"
+        ));
+        !is_internal && !self.policy.drops()
+    }
+
+    /// Adds the unclaimed states to the operator's own snapshot.
+    pub(crate) fn add_to(&self, own: Option<SnapshotFn>) -> Option<SnapshotFn> {
+        if self.states.is_empty() {
+            return own;
+        }
+        let states = self.states.clone();
+        Some(Box::new(move |writer| {
+            if let Some(write) = own {
+                write(writer)?;
+            }
+            states.iter().try_for_each(|state| state.write(writer))
+        }))
+    }
+}
+
+impl CarriedState {
+    /// The part of a keyed state that is in some key groups, if there is any.
+    fn keyed_in(&self, key_groups: &Range<u16>) -> Option<Self> {
+        let mut kept = (self.kind == StateKind::Keyed).then(|| self.clone())?;
+        kept.frames.retain(|(key_group, _)| key_groups.contains(key_group));
+        (!kept.frames.is_empty()).then_some(kept)
+    }
+
+    fn write(&self, writer: &mut StateWriter<'_>) -> OperatorResult<()> {
+        let (name, fingerprint) = (self.name.as_str(), self.layout.text());
+        // Keyed state is claimed by its declaration, so only a list can be written without having been read.
+        let is_replaced = self.kind != StateKind::Keyed && writer.is_declared(name, self.kind);
+        if is_replaced && !self.is_replaced.swap(true, Ordering::Relaxed) {
+            notice::warn(format_args!(
+                "state `{name}` is overwritten without having been read in initialize_state"
+            ));
+        }
+        if self.is_replaced.load(Ordering::Relaxed)
+            || (self.kind == StateKind::Keyed && !writer.takes_keyed())
+        {
+            return Ok(());
+        }
+        self.layout.write_types(writer)?;
+        let mut unflushed = 0;
+        for (key_group, payload) in &self.frames {
+            let bytes = payload.read();
+            let bytes = bytes
+                .map_err(|e| OperatorError::io(format_args!("cannot read unclaimed state `{name}`"), &e))?;
+            unflushed += bytes.len();
+            match self.kind {
+                StateKind::Keyed => writer.keyed_rows(name, fingerprint, *key_group, 0, bytes),
+                StateKind::List => writer.list(name, fingerprint, bytes),
+                StateKind::Union => writer.union(name, fingerprint, bytes),
+            }
+            if self.kind == StateKind::Keyed && unflushed >= FLUSH_BYTES {
+                unflushed = 0;
+                writer.complete(name)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Payload {
+    fn read(&self) -> io::Result<Vec<u8>> {
+        match self {
+            Self::InMemory(bytes) => Ok(bytes.clone()),
+            Self::Spilled { file, offset, length } => {
+                let mut bytes = vec![0; *length];
+                file.read_exact_at(&mut bytes, *offset).map(|()| bytes)
+            }
+        }
+    }
+}
+
+/// Stores the first frames in memory, and the rest in one anonymous file.
+struct Spool<'a> {
+    directory: &'a Path,
+    in_memory: usize,
+    file: Option<Arc<File>>,
+    file_length: u64,
+}
+
+impl<'a> Spool<'a> {
+    fn new(directory: &'a Path) -> Self {
+        Self { directory, in_memory: 0, file: None, file_length: 0 }
+    }
+
+    fn store(&mut self, bytes: &[u8]) -> io::Result<Payload> {
+        if self.in_memory + bytes.len() <= MAX_BYTES_IN_MEMORY {
+            self.in_memory += bytes.len();
+            return Ok(Payload::InMemory(bytes.to_vec()));
+        }
+        let file = match &self.file {
+            Some(file) => file.clone(),
+            None => {
+                std::fs::create_dir_all(self.directory)?;
+                self.file.insert(Arc::new(tempfile::tempfile_in(self.directory)?)).clone()
+            }
+        };
+        let offset = self.file_length;
+        file.write_all_at(bytes, offset)?;
+        self.file_length += bytes.len() as u64;
+        Ok(Payload::Spilled { file, offset, length: bytes.len() })
+    }
+}
