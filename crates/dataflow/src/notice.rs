@@ -127,7 +127,8 @@ static NOBODY: LazyLock<Notices> = LazyLock::new(|| Notices::new(None, None));
 
 impl Notices {
     /// Those of a job with this id in the log. `tell` gets each when it is said first, and its numbers now and then.
-    pub(crate) fn new(job: Option<String>, tell: Option<Tell>) -> Self {
+    #[doc(hidden)]
+    pub fn new(job: Option<String>, tell: Option<Tell>) -> Self {
         Self(Arc::new(Inner { job, said: Mutex::new(Said::new(crate::job::random())), tell }))
     }
 

@@ -12,6 +12,7 @@ use streamkeeper_dataflow::config::{Config, file, state_memory};
 use streamkeeper_dataflow::graph::{JobGraph, SourceNode};
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::restart::RestartStrategy;
 use streamkeeper_dataflow::source::Source;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use xxhash_rust::xxh3::xxh3_64;
@@ -23,7 +24,7 @@ use crate::chain::OperatorMeta;
 use crate::config_source::{ConfigSource, Follow};
 use crate::error::{Error, operator_error};
 use crate::executor::{PipelineExecutor, StreamGraph};
-use crate::feed::Feed;
+use crate::feed::{Feed, FeedHandle, Retention};
 use crate::parallelism::Parallelism;
 use crate::source::{CollectionSource, NumberSequenceSource};
 use crate::state::UnclaimedPolicy;
@@ -133,6 +134,7 @@ pub struct StreamExecutionEnvironment {
     documents: RefCell<BTreeSet<String>>,
     config_source: RefCell<Option<Box<dyn ConfigSource>>>,
     executor: RefCell<Option<Box<dyn PipelineExecutor>>>,
+    feeds: RefCell<Vec<FeedHandle>>,
 }
 
 impl std::fmt::Debug for StreamExecutionEnvironment {
@@ -164,6 +166,7 @@ impl StreamExecutionEnvironment {
             documents: RefCell::default(),
             config_source: RefCell::default(),
             executor: RefCell::default(),
+            feeds: RefCell::default(),
         }
     }
 
@@ -325,13 +328,14 @@ impl StreamExecutionEnvironment {
         records: impl IntoIterator<Item = T, IntoIter: Send + 'static>,
     ) -> DataStream<T, FromSource<T>> {
         let mut records = records.into_iter();
-        self.source("Iterator Source", Arc::new(Feed::new(move || records.next(), true)), Parallelism::own(1))
+        self.feed("Iterator Source", Feed::new(move || records.next(), true))
     }
 
     /// A stream of what comes by a channel, until that is closed. Anything will do that can be iterated over, and waits for the next.
     ///
-    /// A failure loses nothing: what no complete checkpoint has is kept in memory, up to 262,144 records. What was sent to a process that is gone is
-    /// gone, too. So the job runs in this process, not in a cluster.
+    /// A restart loses nothing: records are retained in memory until a checkpoint completes. The source triggers one after 131,072 records, and
+    /// pauses at 262,144. [`JobHandle::stop`] first processes the records that were sent before it. A crash of the process loses the channel, so
+    /// the job runs in this process, not in a cluster.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -351,7 +355,7 @@ impl StreamExecutionEnvironment {
     ) -> DataStream<T, FromSource<T>> {
         self.topology.needs_this_process("from_channel()");
         let mut records = receiver.into_iter();
-        self.source("Channel Source", Arc::new(Feed::new(move || records.next(), false)), Parallelism::own(1))
+        self.feed("Channel Source", Feed::new(move || records.next(), false))
     }
 
     /// As [`Self::from_channel`], for an asynchronous stream: what the `futures` crate calls one. It runs on tokio.
@@ -376,7 +380,12 @@ impl StreamExecutionEnvironment {
         let mut records = Box::pin(records);
         let next =
             move || runtime().ok()?.block_on(std::future::poll_fn(|cx| records.as_mut().poll_next(cx)));
-        self.source("Stream Source", Arc::new(Feed::new(next, false)), Parallelism::own(1))
+        self.feed("Stream Source", Feed::new(next, false))
+    }
+
+    fn feed<T: Data>(&self, name: &'static str, feed: Feed<T>) -> DataStream<T, FromSource<T>> {
+        self.feeds.borrow_mut().push(feed.handle());
+        self.source(name, Arc::new(feed), Parallelism::own(1))
     }
 
     fn source<T: Data>(
@@ -402,10 +411,10 @@ impl StreamExecutionEnvironment {
         job.wait().map_err(|source| Error::Job { name: name.to_owned(), source })
     }
 
-    /// Starts the job. The environment is empty then.
+    /// Starts the job. The environment is empty then. A job that starts from a checkpoint has restored its state when this returns.
     ///
     /// # Errors
-    /// When the job is invalid or cannot be started.
+    /// When the job is invalid or cannot be started, or the state in the checkpoint is incompatible with it.
     pub fn execute_async(&self, name: &str) -> Result<JobHandle, Error> {
         if self.executor.borrow().is_some() {
             return Err(Error::InvalidJob(
@@ -430,8 +439,13 @@ impl StreamExecutionEnvironment {
         let from = self.from_checkpoint.borrow_mut().take().or_else(|| settings.recovery_path.clone());
         let live = self.open_documents(name, &documents, &config)?;
         let (first, follow) = live.map_or_else(Default::default, |(first, follow)| (first, Some(follow)));
-        let mut job = launch(graph, name, &settings, from.as_deref(), first)
-            .map_err(|source| Error::Job { name: name.to_owned(), source })?;
+        let feeds = self.feeds.take();
+        if settings.restart != RestartStrategy::None {
+            feeds.iter().for_each(|feed| feed.set_retention(Retention::RequestCheckpoint));
+        }
+        let failed = |source| Error::Job { name: name.to_owned(), source };
+        let mut job = launch(graph, name, &settings, from.as_deref(), first).map_err(failed)?;
+        feeds.into_iter().for_each(|feed| feed.connect(&mut job, settings.checkpoint_timeout));
         if let Some(follow) = follow {
             match follow(job.reconfigurer()) {
                 Ok(following) => job.keep(following),
@@ -441,7 +455,7 @@ impl StreamExecutionEnvironment {
                 }
             }
         }
-        Ok(job)
+        if from.is_some() { job.restored().map_err(failed) } else { Ok(job) }
     }
 
     /// The job for who executes it elsewhere. The environment is empty then.
@@ -457,7 +471,11 @@ impl StreamExecutionEnvironment {
             let key = "execution.state-recovery.path";
             config.set(key, &from.display().to_string()).map_err(Error::Configuration)?;
         }
-        let name = config.job().name.unwrap_or_else(|| name.to_owned());
+        let (settings, feeds) = (config.job_of(&graph).0, self.feeds.take());
+        if settings.restart != RestartStrategy::None && settings.checkpoint_interval.is_some() {
+            feeds.iter().for_each(|feed| feed.set_retention(Retention::AwaitCheckpoint));
+        }
+        let name = settings.name.unwrap_or_else(|| name.to_owned());
         Ok(StreamGraph { name, graph, config, documents: self.documents.take() })
     }
 

@@ -31,6 +31,9 @@ MUTATIONS = [
     ("a key's state is not in the snapshot", "datastream/src/state/table.rs", "let mut values = self.values.borrow().clone();", "let mut values = self.values.borrow().clone(); values.truncate(values.len().saturating_sub(1));"),
     ("panes of aligned windows are not restored", "datastream/src/window/aligned.rs", "in restored.keyed(CONTENTS, reading.written())? {", "in restored.keyed(CONTENTS, reading.written())?.take(0) {"),
     ("windows by key are not restored", "datastream/src/window/store.rs", "in restored.keyed(CONTENTS, reading.written())? {", "in restored.keyed(CONTENTS, reading.written())?.take(0) {"),
+    ("a skipped field is written positionally", "dataflow/src/codec/encoder.rs", "if TAGGED { Ok(()) } else { Err(", "if true { Ok(()) } else { Err("),
+    ("unclaimed state is not in the snapshot", "datastream/src/state/unclaimed.rs", "if self.states.is_empty() {", "if true {"),
+    ("a stop does not drain the channel", "datastream/src/feed/mod.rs", "        !self.repeats\n", "        false\n"),
     ("keys on disk are not in the snapshot", "datastream/src/state/cold/disk.rs", "if rows.is_empty() || !writer.takes_keyed() {", "if true {"),
     ("timers of keys on disk do not fire", "datastream/src/state/held.rs", "leaving.due(place, domain, time);", ""),
     ("timers in memory overtake those on disk", "datastream/src/state/cold/mod.rs", "first(hot).is_none_or(|first| due < first)", "first(hot).is_none_or(|first| first > now)"),
@@ -48,4 +51,4 @@ MUTATIONS = [
     ("a source's rows overtake the barrier", "dataflow/src/task/source.rs", "        if let BarrierKind::Stop { drain } = barrier.kind {\n", "        if let Poll::Batch { split, batch } = self.reader.poll(self.shared.clock.now_ms())? { self.on_batch(&split, batch)?; }\n        if let BarrierKind::Stop { drain } = barrier.kind {\n"),
 ]
 
-main("crates", MUTATIONS, ["-p", "streamkeeper-datastream", "--lib", "--test", "it"], ["--", "recovery", "restored_splits", "harness::tests"], 1200, RECOVERY_SEEDS="0..4", RECOVERY_TIMEOUT_S="10")
+main("crates", MUTATIONS, ["-p", "streamkeeper-datastream", "--lib", "--test", "it"], ["--", "recovery", "restored_splits", "harness::tests", "changed_state", "feeds"], 1200, RECOVERY_SEEDS="0..4", RECOVERY_TIMEOUT_S="10")

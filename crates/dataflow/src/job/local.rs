@@ -1,6 +1,7 @@
 //! A job whose tasks all run in this process: one worker, which cannot be lost.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::checkpoint::storage::{CheckpointStorage, CheckpointStore, Restored};
 use crate::checkpoint::takeover::{Resume, Takeover};
 use crate::element::CheckpointId;
 use crate::error::Error;
-use crate::executor::order::{Order, Worker, WorkerId};
+use crate::executor::order::{Order, Report, Worker, WorkerId};
 use crate::executor::{ExecutorSetup, TaskExecutor, metrics_of};
 use crate::graph::{JobGraph, VertexId};
 use crate::time::SystemClock;
@@ -79,6 +80,8 @@ pub fn start(
     let (events, inbox) = mpsc::channel();
     let metrics = metrics_of(&graph);
     let reports = events.clone();
+    let opened_tasks = Arc::new(AtomicUsize::new(0));
+    let opened = opened_tasks.clone();
     let executor = TaskExecutor::start(ExecutorSetup {
         graph: graph.clone(),
         job: [0; 16],
@@ -93,6 +96,9 @@ pub fn start(
         clock: Arc::new(SystemClock),
         epoch: None,
         reports: Box::new(move |report| {
+            if matches!(report, Report::Running(_)) {
+                opened.fetch_add(1, Ordering::Relaxed);
+            }
             // A master that is gone has cancelled the tasks.
             let _ = reports.send(MasterEvent::Report(ONLY.into(), report));
         }),
@@ -111,7 +117,8 @@ pub fn start(
         metrics,
     };
     let told = events.clone();
-    let job = start_on_thread(setup, events, inbox)?;
+    let mut job = start_on_thread(setup, events, inbox)?;
+    job.hooks.opened_tasks = opened_tasks;
     running::started(Arc::downgrade(&job.observed), told);
     Ok(job)
 }

@@ -5,6 +5,8 @@
 //! or the checkpoint it is to go on from does not fit it.
 
 mod alignment;
+#[doc(hidden)]
+pub mod hooks;
 mod launch;
 mod local;
 mod master;
@@ -123,6 +125,7 @@ pub struct JobHandle {
     kept: Vec<Box<dyn Send + Sync>>,
     /// Where the checkpoints of a run without a cluster are, if they outlive the process.
     checkpoints: Option<PathBuf>,
+    hooks: hooks::Hooks,
 }
 
 impl JobHandle {
@@ -378,7 +381,8 @@ fn start_with(
     let begin = setup.begin.clone();
     let (told, seen) = (events.clone(), observed.clone());
     let master = Master::new(setup, &begin, config, told, seen, metrics.clone(), surroundings)?;
-    Ok((master, JobHandle { master: None, events, observed, metrics, kept: Vec::new(), checkpoints: None }))
+    let (kept, hooks) = Default::default();
+    Ok((master, JobHandle { master: None, events, observed, metrics, kept, checkpoints: None, hooks }))
 }
 
 fn check_restorable(graph: &JobGraph, manifest: &Manifest, config: &JobConfig) -> Result<(), Error> {

@@ -17,12 +17,13 @@ impl JobHandle {
     }
 
     /// Ends the job with a savepoint in a new directory below `directory`, and gives its path once all that was written is committed. Another job can go on from
-    /// there without a row missing, or twice.
+    /// there without a row missing, or twice. Records that were sent to a channel source before the call are processed first.
     ///
     /// # Errors
     /// As [`JobHandle::savepoint`]; the job goes on then, unless it had ended.
     pub fn stop(&self, directory: impl AsRef<Path>) -> Result<PathBuf, Error> {
-        self.trigger_and_wait(directory.as_ref(), |savepoint| Trigger::Stop { savepoint, drain: false })
+        let stop = |savepoint| Trigger::Stop { savepoint, drain: false };
+        self.with_stop_hooks(|| self.trigger_and_wait(directory.as_ref(), stop))
     }
 
     fn trigger_and_wait(

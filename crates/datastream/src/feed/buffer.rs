@@ -1,0 +1,149 @@
+//! The records between a feeder thread and its reader: those not yet emitted, and those that a restart would emit again.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use streamkeeper_dataflow::channel::Signal;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+/// How many records the feeder pulls ahead of the reader.
+pub(super) const MAX_READ_AHEAD: u64 = 8_192;
+
+/// The same while a channel is drained. Moving its backlog here quickly shows where that ends, however slow the job is.
+const MAX_READ_AHEAD_WHILE_DRAINING: u64 = 1 << 20;
+
+/// How many emitted records are retained for a restart.
+pub(super) const MAX_RETAINED: u64 = 1 << 18;
+
+/// What happens when [`MAX_RETAINED`] records were emitted since the last checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retention {
+    /// The oldest are evicted: the job never restarts, or no checkpoint would come.
+    Evict,
+    /// The reader waits for the next periodic checkpoint.
+    AwaitCheckpoint,
+    /// The reader requests a checkpoint halfway, and waits if that has not completed by then.
+    RequestCheckpoint,
+}
+
+/// How far a stop with a savepoint is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stop {
+    NotRequested,
+    /// The feeder empties the channel.
+    Draining,
+    /// All records sent before the stop are in the buffer, and the reader emits them.
+    Emitting,
+    /// The savepoint must be at this position or later.
+    SavepointFrom(u64),
+    Done,
+}
+
+pub(super) struct Buffer<T> {
+    /// The position of `records[0]`.
+    first: u64,
+    records: VecDeque<T>,
+    /// The position of the next record to emit.
+    pub(super) next: u64,
+    /// How many more records to discard because an earlier run of the program has emitted them.
+    skip: u64,
+    /// Set at the end of the input: whether the feeder has panicked.
+    pub(super) ended: Option<bool>,
+    pub(super) reader: Option<Arc<Signal>>,
+    /// The source is part of a job that has started.
+    pub(super) is_deployed: bool,
+    pub(super) retention: Retention,
+    pub(super) stop: Stop,
+}
+
+impl<T> Default for Buffer<T> {
+    fn default() -> Self {
+        Self {
+            first: 0,
+            records: VecDeque::new(),
+            next: 0,
+            skip: 0,
+            ended: None,
+            reader: None,
+            is_deployed: false,
+            retention: Retention::Evict,
+            stop: Stop::NotRequested,
+        }
+    }
+}
+
+impl<T> Buffer<T> {
+    /// The position after the last record.
+    pub(super) fn end(&self) -> u64 {
+        self.first + self.records.len() as u64
+    }
+
+    /// How many emitted records are in no completed checkpoint.
+    pub(super) fn retained(&self) -> u64 {
+        self.next - self.first
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        let limit = if self.stop == Stop::Draining { MAX_READ_AHEAD_WHILE_DRAINING } else { MAX_READ_AHEAD };
+        self.end() - self.next >= limit
+    }
+
+    pub(super) fn wake_reader(&self) {
+        self.reader.iter().for_each(|reader| reader.notify());
+    }
+
+    pub(super) fn push(&mut self, record: T) {
+        if self.skip > 0 {
+            self.skip -= 1;
+            return;
+        }
+        self.records.push_back(record);
+        if self.retention == Retention::Evict {
+            self.release(self.next.saturating_sub(MAX_RETAINED));
+        }
+        self.wake_reader();
+    }
+
+    /// Returns up to `count` records to emit.
+    pub(super) fn take(&mut self, count: usize) -> Vec<T>
+    where
+        T: Clone,
+    {
+        let values: Vec<T> = self.records.range(self.retained() as usize..).take(count).cloned().collect();
+        self.next += values.len() as u64;
+        values
+    }
+
+    /// Continues from the position of the latest checkpoint.
+    pub(super) fn seek(&mut self, position: u64, repeats: bool) -> OperatorResult<()> {
+        let end = self.end();
+        if position < self.first {
+            return Err(OperatorError::fatal(format!(
+                "cannot replay the {} records since the latest checkpoint: only {MAX_RETAINED} are retained. Set \
+                 execution.checkpointing.interval",
+                end - position
+            )));
+        }
+        if position > end {
+            // An earlier run of the program has emitted them.
+            if repeats {
+                self.skip = position - end;
+            } else if end > 0 {
+                return Err(OperatorError::fatal("the position in the checkpoint is of another run"));
+            }
+            self.first = position;
+            self.records.clear();
+        }
+        self.next = position;
+        // The failed attempt may have missed the completion of that checkpoint.
+        self.release(position);
+        Ok(())
+    }
+
+    /// Drops the records before a position.
+    pub(super) fn release(&mut self, position: u64) {
+        let count = position.saturating_sub(self.first).min(self.records.len() as u64);
+        self.records.drain(..count as usize);
+        self.first += count;
+    }
+}

@@ -1,0 +1,165 @@
+//! Drains a channel before its job stops with a savepoint.
+//!
+//! The channel is an opaque blocking iterator, so it counts as empty when the feeder thread is blocked in it. On Linux the kernel tells a blocked
+//! thread from one that only waits for a CPU; elsewhere the time without a record decides.
+//!
+//! Invariant: the savepoint covers every record that was sent before the stop, or the stop fails. Records that arrive later are reported as lost.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::job::hooks::AfterStop;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus};
+use streamkeeper_dataflow::notice;
+
+use super::Shared;
+use super::buffer::{MAX_READ_AHEAD, Stop};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A feeder that is blocked for this long has an empty channel, not a slow iterator adapter.
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
+
+/// If records still arrive after this long, a sender is active, and any moment at which the channel is empty ends the drain.
+const ACTIVE_SENDER_PERIOD: Duration = Duration::from_secs(1);
+
+/// The stop fails if the channel is never empty for this long.
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(30);
+
+const SENT_TOO_LATE: &str =
+    "records were sent to the job's channel during or after JobHandle::stop; stop the senders before the job";
+
+/// What can be observed of a feeder thread. It outlives the job.
+#[derive(Default)]
+pub(super) struct Feeder {
+    /// Incremented before and after each pull, so it is odd while the thread is in the iterator.
+    steps: AtomicU64,
+    /// The thread's `stat` file in `/proc`.
+    stat: OnceLock<PathBuf>,
+    has_job_stopped: AtomicBool,
+}
+
+impl Feeder {
+    /// Called on the feeder thread when it starts.
+    pub(super) fn register_thread(&self) {
+        if let Ok(task) = std::fs::read_link("/proc/thread-self") {
+            self.stat.get_or_init(|| Path::new("/proc").join(task).join("stat"));
+        }
+    }
+
+    #[inline]
+    pub(super) fn pull<T>(&self, next: impl FnOnce() -> T) -> T {
+        // Only the feeder thread writes.
+        let steps = self.steps.load(Ordering::Relaxed);
+        self.steps.store(steps + 1, Ordering::Release);
+        let record = next();
+        self.steps.store(steps + 2, Ordering::Release);
+        record
+    }
+
+    /// The feeder has pulled a record after the end of the job. After a cancellation or failure that is no news.
+    pub(super) fn report_unwanted_record(&self) {
+        if self.has_job_stopped.load(Ordering::Relaxed) {
+            notice::lost(0, SENT_TOO_LATE);
+        }
+    }
+
+    fn steps(&self) -> u64 {
+        self.steps.load(Ordering::Acquire)
+    }
+
+    /// Whether the thread waits for an event; `None` if the system does not tell.
+    fn is_sleeping(&self) -> Option<bool> {
+        let stat = std::fs::read_to_string(self.stat.get()?).ok()?;
+        Some(stat.rsplit_once(") ")?.1.starts_with('S'))
+    }
+}
+
+/// Waits until the reader has emitted what is in the channel. Fails if the reader emits nothing for `timeout`.
+pub(super) fn drain<T: 'static>(
+    shared: Arc<Shared<T>>,
+    job: &JobHandle,
+    timeout: Duration,
+) -> Result<AfterStop, String> {
+    set_stop(&shared, Stop::Draining);
+    let drained = await_empty_channel(&shared, job).and_then(|end| await_emitted(&shared, job, end, timeout));
+    if let Err(reason) = drained {
+        set_stop(&shared, Stop::NotRequested);
+        return Err(format!(
+            "cannot stop the job without losing records of its channel: {reason}. It keeps running"
+        ));
+    }
+    Ok(Box::new(move |has_stopped| {
+        shared.feeder.has_job_stopped.fetch_or(has_stopped, Ordering::Relaxed);
+        set_stop(&shared, if has_stopped { Stop::Done } else { Stop::NotRequested });
+        let buffer = shared.lock();
+        if has_stopped && buffer.end() > buffer.next {
+            notice::lost(buffer.end() - buffer.next, SENT_TOO_LATE);
+        }
+    }))
+}
+
+fn set_stop<T>(shared: &Shared<T>, stop: Stop) {
+    let mut buffer = shared.lock();
+    buffer.stop = stop;
+    buffer.wake_reader();
+    shared.room.notify_all();
+}
+
+/// Returns a position after all records that were sent before the call.
+fn await_empty_channel<T>(shared: &Shared<T>, job: &JobHandle) -> Result<u64, String> {
+    let feeder = &shared.feeder;
+    let (start, first_step) = (Instant::now(), feeder.steps());
+    let (mut step, mut step_seen) = (first_step, start);
+    loop {
+        if feeder.steps() != step {
+            (step, step_seen) = (feeder.steps(), Instant::now());
+        }
+        let is_long = start.elapsed() >= ACTIVE_SENDER_PERIOD;
+        let is_quiet = step_seen.elapsed() >= QUIET_PERIOD;
+        let seems_blocked = is_quiet || (is_long && step_seen.elapsed() >= POLL_INTERVAL);
+        let is_blocked =
+            step % 2 == 1 && feeder.is_sleeping().unwrap_or(seems_blocked) && feeder.steps() == step;
+        let is_empty = is_blocked && (is_quiet || is_long || (step - first_step) / 2 > MAX_READ_AHEAD);
+        let (is_running, is_done) = (job.status() == JobStatus::Running, job.is_done());
+        let buffer = shared.lock();
+        if is_empty || buffer.ended.is_some() || is_done || (is_running && !buffer.is_deployed) {
+            return Ok(buffer.end());
+        }
+        drop(buffer);
+        if start.elapsed() >= EMPTY_TIMEOUT {
+            let seconds = EMPTY_TIMEOUT.as_secs();
+            return Err(format!(
+                "it did not become empty in {seconds} s; stop the senders, then stop the job again"
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn await_emitted<T>(shared: &Shared<T>, job: &JobHandle, end: u64, timeout: Duration) -> Result<(), String> {
+    set_stop(shared, Stop::Emitting);
+    let (mut position, mut position_seen) = (0, Instant::now());
+    // Of a job that has ended, the savepoint's trigger reports that.
+    while !job.is_done() {
+        let mut buffer = shared.lock();
+        if buffer.next >= end {
+            buffer.stop = Stop::SavepointFrom(end);
+            break;
+        }
+        if buffer.next != position {
+            (position, position_seen) = (buffer.next, Instant::now());
+        }
+        drop(buffer);
+        if position_seen.elapsed() >= timeout {
+            let (left, ms) = (end - position, timeout.as_millis());
+            return Err(format!(
+                "the job took none of the last {left} for {ms} ms (execution.checkpointing.timeout)"
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}

@@ -1,0 +1,322 @@
+//! A program whose state has changed loses nothing silently: renamed states, dropped fields, aliases, and migrations that do not match.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, mpsc};
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::job::JobHandle;
+use streamkeeper_dataflow::notice::{Notice, Notices};
+use streamkeeper_datastream::state::{OperatorStateReader, OperatorStateWriter, StateDescriptor, ValueState};
+use streamkeeper_datastream::{
+    Collector, Data, DataStream, Error, HarnessSnapshot, KeyedContext, KeyedProcessFunction, OpenContext,
+    OperatorHarness, ProcessContext, ProcessFunction, Records, Result, StreamExecutionEnvironment,
+};
+
+/// Stores the value of each key in a state, and emits the previous one.
+#[derive(Clone)]
+struct Swap(StateDescriptor);
+
+impl<V: Data> KeyedProcessFunction<u64, (u64, V)> for Swap {
+    type Out = Option<V>;
+    type State = ValueState<V>;
+
+    fn open(&mut self, context: &mut OpenContext<'_, u64>) -> Result<Self::State> {
+        context.value_state(self.0.clone())
+    }
+
+    fn process_element(
+        &mut self,
+        (_, value): (u64, V),
+        state: &mut Self::State,
+        _: &mut KeyedContext<'_, u64>,
+        out: &mut Collector<Option<V>>,
+    ) -> Result {
+        out.collect(state.value());
+        state.update(value);
+        Ok(())
+    }
+}
+
+type Harness<V> = OperatorHarness<Records<(u64, V)>, Option<V>>;
+
+fn swap<V: Data + Sync>(state: impl Into<StateDescriptor>) -> Harness<V> {
+    let job =
+        |pairs: DataStream<(u64, V)>| pairs.key_by(|pair| pair.0).process(Swap(state.into())).uid("swap");
+    OperatorHarness::new(job).expect("opens")
+}
+
+fn snapshot_of<V: Data + Sync>(value: V) -> HarnessSnapshot {
+    let mut task = swap("state");
+    task.push((1, value), 0).expect("runs");
+    task.snapshot().expect("is captured")
+}
+
+/// The restored value of key 1, which `next` replaces.
+fn restore<V: Data + Sync>(
+    state: impl Into<StateDescriptor>,
+    snapshot: &HarnessSnapshot,
+    next: V,
+) -> std::result::Result<Option<V>, String> {
+    let mut task = swap(state).restore(snapshot, 0, 1).map_err(|error| error.to_string())?;
+    task.push((1, next), 0).expect("runs");
+    Ok(task.take_records().remove(0).0)
+}
+
+/// Collects the notices of this thread. The function returns those since its last call.
+fn notices() -> impl Fn() -> String {
+    let texts = Arc::new(Mutex::new(String::new()));
+    let collected = texts.clone();
+    let tell = move |notice: Notice| collected.lock().expect("not poisoned").push_str(&format!("{notice}\n"));
+    Notices::new(None, Some(Box::new(tell))).enter();
+    move || std::mem::take(&mut *texts.lock().expect("not poisoned"))
+}
+
+#[test]
+fn a_renamed_state_is_reported_and_carried_through_restores_and_rescales() {
+    let notices = notices();
+    // More than is held in memory.
+    let value = |key: u64| format!("{key:>5000}");
+    let mut first = swap("before");
+    first.push_all((0..200).map(|key| ((key, value(key)), 0))).expect("runs");
+    let snapshot = first.snapshot().expect("is captured");
+    first.restore(&snapshot, 0, 1).expect("restores");
+    assert_eq!(notices(), "");
+
+    let renamed = swap::<String>("after");
+    let mut tasks: Vec<_> =
+        (0..3).map(|subtask| renamed.restore(&snapshot, subtask, 3).expect("restores")).collect();
+    let text = notices();
+    assert!(text.contains("state `before`") && text.contains("--allow-non-restored-state"), "{text}");
+    let snapshot_all = |tasks: &mut [Harness<String>]| {
+        HarnessSnapshot::merge(tasks.iter_mut().map(|task| task.snapshot().expect("is captured")))
+    };
+    let carried = snapshot_all(&mut tasks);
+    tasks.truncate(2);
+    (0..).zip(&mut tasks).for_each(|(subtask, task)| task.reassign(&carried, subtask, 2).expect("rescales"));
+    let carried = snapshot_all(&mut tasks);
+    assert_eq!(carried.num_bytes(), snapshot.num_bytes(), "nothing is lost or duplicated");
+
+    let mut back = first.restore(&carried, 0, 1).expect("restores");
+    back.push_all((0..200).map(|key| ((key, String::new()), 0))).expect("runs");
+    assert!(back.take_records().into_iter().eq((0..200).map(|key| (Some(value(key)), 0))));
+}
+
+/// Reads the operator states with one name, emits them, and writes its input under another.
+#[derive(Clone)]
+struct Lists {
+    reads: &'static str,
+    writes: &'static str,
+    items: Vec<u64>,
+}
+
+impl ProcessFunction<u64> for Lists {
+    type Out = Vec<u64>;
+
+    fn initialize_state(&mut self, state: &OperatorStateReader<'_>) -> Result {
+        let union = state.union_list_state::<u64>(&format!("all {}", self.reads))?;
+        self.items = [state.list_state::<u64>(self.reads)?, union].concat();
+        Ok(())
+    }
+
+    fn snapshot_state(&mut self, state: &mut OperatorStateWriter) -> Result {
+        state.list_state(self.writes, self.items.clone())?;
+        state.union_list_state(&format!("all {}", self.writes), self.items.clone())
+    }
+
+    fn process_element(
+        &mut self,
+        item: u64,
+        _: &mut ProcessContext<'_>,
+        out: &mut Collector<Vec<u64>>,
+    ) -> Result {
+        out.collect(std::mem::replace(&mut self.items, vec![item]));
+        Ok(())
+    }
+}
+
+#[test]
+fn renamed_operator_state_is_carried_once_unless_it_is_overwritten() {
+    let lists = |reads, writes| {
+        let job =
+            |items: DataStream<u64>| items.process(Lists { reads, writes, items: Vec::new() }).uid("lists");
+        OperatorHarness::new(job).expect("opens")
+    };
+    let notices = notices();
+    let mut first = lists("a", "a");
+    first.push(7, 0).expect("runs");
+    let snapshot = first.snapshot().expect("is captured");
+    for (writes, expected, notice) in
+        [("b", vec![7, 7], "state `all a`"), ("a", vec![], "`a` is overwritten")]
+    {
+        let subtask =
+            |subtask| lists("b", writes).restore(&snapshot, subtask, 2).expect("restores").snapshot();
+        let later = HarnessSnapshot::merge((0..2).map(|index| subtask(index).expect("is captured")));
+        let mut back = first.restore(&later, 0, 1).expect("restores");
+        back.push(0, 0).expect("runs");
+        assert_eq!(back.take_records(), [(expected, 0)]);
+        assert!(notices().contains(notice), "{notice}");
+    }
+}
+
+/// Runs [`Swap`] for one record of key 1, and stops it. Returns the previous value and the savepoint.
+fn run_job<V: Data + Sync>(
+    directory: &Path,
+    arguments: &[&str],
+    state: &str,
+    value: V,
+) -> std::result::Result<(Option<V>, PathBuf), Error> {
+    let (pairs, received) = mpsc::channel();
+    let env = StreamExecutionEnvironment::new();
+    let previous =
+        env.from_channel(received).key_by(|pair: &(u64, V)| pair.0).process(Swap(state.into())).collect();
+    env.configure(arguments.iter().map(|argument| (*argument).to_owned()))?;
+    let job: JobHandle = env.execute_async("swap")?;
+    pairs.send((1, value)).expect("the job runs");
+    let savepoint = job.stop(directory).expect("a savepoint");
+    job.wait().expect("it ends");
+    Ok((previous.take().remove(0), savepoint))
+}
+
+#[test]
+fn a_job_carries_a_renamed_state_unless_it_may_drop_it() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let run = |arguments: &[&str], state, value: u64| {
+        let (previous, savepoint) = run_job(directory.path(), arguments, state, value).expect("starts");
+        (previous, savepoint.display().to_string())
+    };
+    let (_, first) = run(&[], "before", 1);
+    for (flags, expected) in [(&[][..], Some(1)), (&["--allow-non-restored-state"][..], None)] {
+        let (previous, second) =
+            run(&[&["--from-checkpoint", first.as_str()][..], flags].concat(), "after", 2);
+        assert_eq!(previous, None);
+        assert_eq!(run(&["--from-checkpoint", &second], "before", 3).0, expected);
+    }
+}
+
+#[test]
+fn incompatible_state_fails_execute_async_with_the_cause() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (_, savepoint) = run_job(directory.path(), &[], "state", 7u64).expect("starts");
+    let arguments = ["--from-checkpoint", &savepoint.display().to_string()];
+    let error = run_job(directory.path(), &arguments, "state", String::new()).expect_err("it does not fit");
+    let cause =
+        "state `state` was written as `value by u64: u64`, and cannot be read as `value by u64: String`";
+    assert!(error.to_string().contains(cause), "{error}");
+}
+
+macro_rules! types {
+    ($($item:item)*) => {$(
+        #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+        $item
+    )*};
+}
+
+types! {
+    struct Address {
+        street: String,
+    }
+
+    struct Account {
+        cents: i32,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        note: Option<String>,
+        address: Address,
+    }
+
+    struct Balance {
+        cents: i64,
+    }
+}
+
+fn account(note: Option<&str>) -> Account {
+    Account { cents: 7, note: note.map(str::to_owned), address: Address { street: "Main".into() } }
+}
+
+#[test]
+fn dropped_fields_are_reported_in_both_formats() {
+    for (note, dropped) in [(Some("n"), &["`note`", "`address`"][..]), (None, &["`address`"][..])] {
+        let notices = notices();
+        let restored = restore("state", &snapshot_of(account(note)), Balance { cents: 0 });
+        assert_eq!(restored, Ok(Some(Balance { cents: 7 })));
+        let text = notices();
+        assert_eq!(text.lines().count(), dropped.len(), "{text}");
+        assert!(dropped.iter().all(|field| text.contains(&format!("field {field} is dropped"))), "{text}");
+    }
+}
+
+#[test]
+fn an_enum_with_aliases_keeps_evolving() {
+    types! {
+        enum First {
+            Open,
+            Paid(u32),
+            Closed,
+        }
+
+        /// The aliases sort before and after the variant's own name.
+        enum Second {
+            Open,
+            #[serde(alias = "Paid", alias = "Transferred")]
+            Settled(u32),
+            Closed,
+        }
+
+        /// An old alias is the name of another variant.
+        enum Third {
+            Paid,
+            Closed,
+            Settled(u64),
+            Open,
+        }
+    }
+    let first = snapshot_of(vec![First::Closed, First::Paid(5), First::Open]);
+    let second = restore("state", &first, Vec::<Second>::new()).expect("restores").expect("has a value");
+    let third = restore("state", &snapshot_of(second), Vec::new());
+    assert_eq!(third, Ok(Some(vec![Third::Closed, Third::Settled(5), Third::Open])));
+}
+
+#[test]
+fn a_tagged_enum_evolves_by_name_or_by_a_migration() {
+    types! {
+        #[serde(tag = "type")]
+        enum First {
+            Paid { cents: u32 },
+        }
+
+        #[serde(tag = "type")]
+        enum Second {
+            Open,
+            Paid { cents: u64, note: Option<String> },
+        }
+    }
+    let snapshot = snapshot_of(First::Paid { cents: 5 });
+    assert_eq!(restore("state", &snapshot, Second::Open), Ok(Some(Second::Paid { cents: 5, note: None })));
+    let migrated = StateDescriptor::new("state").migrate(|First::Paid { cents }| u64::from(cents));
+    assert_eq!(restore(migrated, &snapshot, 0u64), Ok(Some(5)));
+    let ambiguous = StateDescriptor::new("state").migrate(|old: First| old);
+    let error = restore(ambiguous, &snapshot, First::Paid { cents: 0 }).expect_err("it would migrate twice");
+    assert!(error.contains("give the new type another name"), "{error}");
+}
+
+#[test]
+fn a_migration_that_does_not_match_says_why() {
+    types! {
+        struct OldBalance {
+            cents: i64,
+        }
+    }
+    let why = "the migration of state `state` is skipped: the checkpoint has `value by u64: Balance{cents: i64}`, but it \
+               expects `value by u64: OldBalance{cents: i64}`";
+    let (notices, snapshot) = (notices(), snapshot_of(Balance { cents: 7 }));
+    let text = StateDescriptor::new("state").migrate(|old: OldBalance| old.cents.to_string());
+    let error = restore(text, &snapshot, String::new()).expect_err("it does not fit");
+    assert!(error.contains(why), "{error}");
+
+    let same = || StateDescriptor::new("state").migrate(|old: OldBalance| old);
+    assert_eq!(restore(same(), &snapshot, OldBalance { cents: 0 }), Ok(Some(OldBalance { cents: 7 })));
+    assert!(notices().contains(why));
+
+    let current = StateDescriptor::new("state").migrate(|old: OldBalance| Balance { cents: old.cents });
+    assert_eq!(restore(current, &snapshot, Balance { cents: 0 }), Ok(Some(Balance { cents: 7 })));
+    assert_eq!(notices(), "", "state of the current type needs no migration");
+}
