@@ -227,7 +227,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let start = self.rest.len();
-        (&mut *self).deserialize_any(IgnoredAny)?;
+        Deserializer::deserialize_any(&mut *self, IgnoredAny)?;
         self.ignored_at = start;
         visitor.visit_unit()
     }
