@@ -6,6 +6,9 @@ use crate::codec::{self, Codec};
 use crate::error::OperatorError;
 use crate::time::Timestamp;
 
+/// The size at which sources and operators end a batch, however few rows it has. A single row may be larger.
+pub const MAX_BATCH_BYTES: usize = 8 << 20;
+
 /// What an operator takes at once.
 pub trait Rows: 'static {
     /// Number of records.

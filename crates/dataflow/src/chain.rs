@@ -9,6 +9,7 @@ use crate::calls::{Place, Purpose};
 use crate::element::CheckpointId;
 use crate::error::OperatorResult;
 use crate::graph::OperatorNode;
+use crate::interrupt;
 use crate::live_config::ConfigSnapshot;
 use crate::metrics::{ChainedMetrics, TaskMetrics};
 use crate::operator::{Operator, OperatorContext, Output};
@@ -110,6 +111,7 @@ pub(crate) struct Tail<'a, O> {
 
 impl<O: Batch> Output<O> for Tail<'_, O> {
     fn emit(&mut self, batch: O) -> OperatorResult<()> {
+        interrupt::check()?;
         if batch.num_rows() == 0 {
             return Ok(());
         }

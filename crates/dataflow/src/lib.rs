@@ -6,6 +6,7 @@
 //! - [`key_group`]: how a key finds its subtask, today and after a rescale
 //! - [`config`]: Flink's configuration keys
 //! - [`graph`]: tasks; [`exchange`]: how rows are dealt out; [`in_flight`]: how many wait for a slow consumer; [`network`]: channels to other processes; [`side_output`]: rows beside an operator's output; [`job`] runs them, [`checkpoint`] keeps their state, [`restart`] says when to try again
+//! - [`interrupt`]: cancellation in the middle of a long step
 //! - [`notice`]: what a job tells whoever runs it, although it goes on
 //! - [`print`](mod@print): standard output, and a copy of it
 //! - [`results`]: the rows of a query, for a client that fetches them; [`queryable`]: state that others read by its name
@@ -32,6 +33,7 @@ mod gate;
 pub mod graph;
 pub mod hot_key;
 pub mod in_flight;
+pub mod interrupt;
 pub mod job;
 pub mod key_group;
 pub mod live_config;

@@ -2,7 +2,8 @@
 //!
 //! An instance is made, used and dropped on the thread of its subtask. The runtime calls `open` once, then the other
 //! methods in the order of its input. A method that fails, or panics, fails the task. Operators never block, sleep or wait
-//! for another task.
+//! for another task. An operator that can compute for long without emitting calls
+//! [`interrupt::check`](crate::interrupt::check), so that its task can be cancelled.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,10 +21,10 @@ use crate::time::{Clock, ManualClock, Timestamp};
 
 /// Where an operator emits to: the next operator of its chain, or the task's channels.
 pub trait Output<O> {
-    /// Emits a batch. Empty batches are dropped.
+    /// Emits a batch. Empty batches are dropped. In a step that emits a lot, it blocks under backpressure.
     ///
     /// # Errors
-    /// When an operator further down the chain fails.
+    /// When an operator further down the chain fails, or the task was cancelled.
     fn emit(&mut self, batch: O) -> OperatorResult<()>;
 
     /// Tells those behind of a watermark between two batches of the same step: for operators that find watermarks in their

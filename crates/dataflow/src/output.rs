@@ -1,42 +1,92 @@
 //! All that leaves a subtask: its output, and its side outputs.
+//!
+//! The task loop applies backpressure between steps, but the output of one step has no bound: a join can turn
+//! one batch into millions. Invariant: a step sends at most [`MAX_OVERDRAFT_BYTES`] and one batch to full
+//! channels before it blocks, and rows that wait to be coalesced never add up to an oversized batch.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::batch::Batch;
+use crate::batch::{Batch, MAX_BATCH_BYTES};
 use crate::checkpoint::coordinator::Subtask;
 use crate::element::Control;
 use crate::error::{OperatorError, OperatorResult};
 use crate::exchange::EdgeOutput;
-use crate::metrics::TaskMetrics;
+use crate::interrupt;
+use crate::metrics::{Doing, TaskMetrics};
 use crate::operator::Output;
 use crate::side_output::{SideOutput, SideOutputs};
+use crate::stall::{Wait, WaitReason};
 use crate::time::{MIN_WATERMARK, Timestamp};
 
+/// What a step may emit without checking for room, like Flink's overdraft buffers. Ordinary steps stay below
+/// it, so they never block, and mail and barriers are not delayed.
+const MAX_OVERDRAFT_BYTES: usize = 2 * MAX_BATCH_BYTES;
+
+/// A batch counts as at least this many bytes, so that batches without columns are bounded too.
+const MIN_BATCH_BYTES: usize = 256;
+
 /// The edges of one port of a subtask.
-struct Edges<B>(Vec<EdgeOutput<B>>);
+struct Edges<B> {
+    edges: Vec<EdgeOutput<B>>,
+    /// Bytes emitted since the last flush: an upper bound of what waits to be coalesced.
+    unflushed: usize,
+}
 
 impl<B: Batch> Edges<B> {
     fn new(edges: Vec<Box<dyn Any + Send>>) -> OperatorResult<Self> {
         let edges = edges.into_iter().map(|edge| edge.downcast::<EdgeOutput<B>>().map(|edge| *edge));
         edges
             .collect::<Result<_, _>>()
-            .map(Self)
+            .map(|edges| Self { edges, unflushed: 0 })
             .map_err(|_| OperatorError::fatal("an edge carries another type than its producer emits"))
     }
 
-    fn emit(&mut self, batch: B, metrics: &TaskMetrics) -> OperatorResult<()> {
-        if batch.num_rows() == 0 {
-            return Ok(());
+    /// Returns the bytes that were emitted.
+    fn emit(&mut self, batch: B, metrics: &TaskMetrics) -> OperatorResult<usize> {
+        if batch.num_rows() == 0 || self.edges.is_empty() {
+            return Ok(0);
         }
-        let Some((last, others)) = self.0.split_last_mut() else { return Ok(()) };
+        let bytes = batch.num_bytes();
         metrics.num_records_out.add(batch.num_rows() as u64);
-        metrics.num_bytes_out.add(batch.num_bytes() as u64);
-        for edge in others {
-            edge.emit(batch.clone())?;
+        metrics.num_bytes_out.add(bytes as u64);
+        if self.unflushed + bytes > MAX_BATCH_BYTES {
+            self.flush()?;
         }
-        last.emit(batch)
+        self.unflushed += bytes;
+        if let Some((last, others)) = self.edges.split_last_mut() {
+            others.iter_mut().try_for_each(|edge| edge.emit(batch.clone()))?;
+            last.emit(batch)?;
+        }
+        Ok(bytes.max(MIN_BATCH_BYTES))
+    }
+
+    fn flush(&mut self) -> OperatorResult<()> {
+        self.unflushed = 0;
+        self.edges.iter_mut().try_for_each(EdgeOutput::flush)
+    }
+
+    fn flush_deadline(&self) -> Option<Instant> {
+        self.edges.iter().filter_map(EdgeOutput::flush_deadline).min()
+    }
+
+    fn has_room(&self) -> bool {
+        self.edges.iter().all(EdgeOutput::has_room)
+    }
+
+    fn full_channels(&self) -> impl Iterator<Item = Subtask> {
+        self.edges.iter().flat_map(EdgeOutput::full_channels)
+    }
+
+    fn check_connections(&self) -> OperatorResult<()> {
+        self.edges.iter().try_for_each(EdgeOutput::check_connections)
+    }
+
+    fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
+        self.unflushed = 0;
+        self.edges.iter_mut().try_for_each(|edge| edge.broadcast(control))
     }
 }
 
@@ -68,31 +118,31 @@ pub(crate) fn side_port<B: Batch>(
 
 impl<B: Batch> SidePort for TypedSidePort<B> {
     fn drain(&mut self, metrics: &TaskMetrics) -> OperatorResult<()> {
-        self.emitted.take().into_iter().try_for_each(|batch| self.edges.emit(batch, metrics))
+        self.emitted.take().into_iter().try_for_each(|batch| self.edges.emit(batch, metrics).map(drop))
     }
 
     fn flush(&mut self) -> OperatorResult<()> {
-        self.edges.0.iter_mut().try_for_each(EdgeOutput::flush)
+        self.edges.flush()
     }
 
     fn flush_deadline(&self) -> Option<Instant> {
-        self.edges.0.iter().filter_map(EdgeOutput::flush_deadline).min()
+        self.edges.flush_deadline()
     }
 
     fn has_room(&self) -> bool {
-        self.edges.0.iter().all(EdgeOutput::has_room)
+        self.edges.has_room()
     }
 
     fn full_channels(&self) -> Vec<Subtask> {
-        self.edges.0.iter().flat_map(EdgeOutput::full_channels).collect()
+        self.edges.full_channels().collect()
     }
 
     fn check_connections(&self) -> OperatorResult<()> {
-        self.edges.0.iter().try_for_each(EdgeOutput::check_connections)
+        self.edges.check_connections()
     }
 
     fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
-        self.edges.0.iter_mut().try_for_each(|edge| edge.broadcast(control))
+        self.edges.broadcast(control)
     }
 }
 
@@ -101,6 +151,10 @@ pub(crate) struct TaskOutput<B> {
     edges: Edges<B>,
     sides: Vec<Box<dyn SidePort>>,
     watermark: Timestamp,
+    /// Bytes emitted since all channels were last found to have room.
+    overdraft: Cell<usize>,
+    /// Every channel has received a control element, so no gate waits for this task to begin.
+    has_broadcast: bool,
     metrics: Arc<TaskMetrics>,
 }
 
@@ -111,33 +165,62 @@ impl<B: Batch> TaskOutput<B> {
         sides: Vec<Box<dyn SidePort>>,
         metrics: Arc<TaskMetrics>,
     ) -> OperatorResult<Self> {
-        Ok(Self { edges: Edges::new(edges)?, sides, watermark: MIN_WATERMARK, metrics })
+        Ok(Self {
+            edges: Edges::new(edges)?,
+            sides,
+            watermark: MIN_WATERMARK,
+            overdraft: Cell::new(0),
+            has_broadcast: false,
+            metrics,
+        })
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.edges.0.iter().all(EdgeOutput::has_room) && self.sides.iter().all(|side| side.has_room())
+        let has_room = self.edges.has_room() && self.sides.iter().all(|side| side.has_room());
+        if has_room {
+            self.overdraft.set(0);
+        }
+        has_room
+    }
+
+    /// Applies backpressure in the middle of a step. To the consumers this looks like a wait between steps:
+    /// every channel has begun, and has all rows and watermarks so far. So it adds no wait cycle.
+    fn block_until_room(&mut self) -> OperatorResult<()> {
+        self.overdraft.set(0);
+        if self.edges.has_room() {
+            return Ok(());
+        }
+        if !self.has_broadcast {
+            self.broadcast(&Control::Active)?;
+        }
+        self.flush()?;
+        self.metrics.turn_to(Some(Doing::BackPressured));
+        let describe = || Wait::new(WaitReason::Capacity, self.edges.full_channels());
+        let waited = interrupt::block_until(|| self.edges.has_room(), describe);
+        self.metrics.turn_to(Some(Doing::Busy));
+        waited
     }
 
     /// The consumers whose channels have no room.
     pub(crate) fn full_channels(&self) -> impl Iterator<Item = Subtask> {
         let sides = self.sides.iter().flat_map(|side| side.full_channels());
-        self.edges.0.iter().flat_map(EdgeOutput::full_channels).chain(sides)
+        self.edges.full_channels().chain(sides)
     }
 
     /// Fails if the connection of any channel is lost.
     pub(crate) fn check_connections(&self) -> OperatorResult<()> {
-        self.edges.0.iter().try_for_each(EdgeOutput::check_connections)?;
+        self.edges.check_connections()?;
         self.sides.iter().try_for_each(|side| side.check_connections())
     }
 
     /// When rows that wait to be coalesced must be sent at the latest.
     pub(crate) fn flush_deadline(&self) -> Option<Instant> {
         let sides = self.sides.iter().filter_map(|side| side.flush_deadline());
-        self.edges.0.iter().filter_map(EdgeOutput::flush_deadline).chain(sides).min()
+        self.edges.flush_deadline().into_iter().chain(sides).min()
     }
 
     pub(crate) fn flush(&mut self) -> OperatorResult<()> {
-        self.edges.0.iter_mut().try_for_each(EdgeOutput::flush)?;
+        self.edges.flush()?;
         self.sides.iter_mut().try_for_each(|side| side.flush())
     }
 
@@ -148,15 +231,20 @@ impl<B: Batch> TaskOutput<B> {
 
     /// Sends a watermark, barrier, idleness or end to every channel, after all rows.
     pub(crate) fn broadcast(&mut self, control: &Control) -> OperatorResult<()> {
+        self.has_broadcast = true;
         self.drain_sides()?;
-        self.edges.0.iter_mut().try_for_each(|edge| edge.broadcast(control))?;
+        self.edges.broadcast(control)?;
         self.sides.iter_mut().try_for_each(|side| side.broadcast(control))
     }
 }
 
 impl<B: Batch> Output<B> for TaskOutput<B> {
     fn emit(&mut self, batch: B) -> OperatorResult<()> {
-        self.edges.emit(batch, &self.metrics)
+        if self.overdraft.get() >= MAX_OVERDRAFT_BYTES {
+            self.block_until_room()?;
+        }
+        *self.overdraft.get_mut() += self.edges.emit(batch, &self.metrics)?;
+        Ok(())
     }
 
     /// It goes to every channel if it is larger than the last.

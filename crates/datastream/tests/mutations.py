@@ -38,7 +38,7 @@ MUTATIONS = [
     ("timers of keys on disk do not fire", "datastream/src/state/held.rs", "leaving.due(place, domain, time);", ""),
     ("timers in memory overtake those on disk", "datastream/src/state/cold/mod.rs", "first(hot).is_none_or(|first| due < first)", "first(hot).is_none_or(|first| first > now)"),
     ("rows of side outputs stay behind", "datastream/src/process/keyed.rs", "        self.runtime.sides.flush();\n        Ok(())\n", "        Ok(())\n"),
-    ("the barrier overtakes rows of side outputs", "dataflow/src/output.rs", "        self.drain_sides()?;\n        self.edges.0.iter_mut().try_for_each(|edge| edge.broadcast(control))?;", "        self.edges.0.iter_mut().try_for_each(|edge| edge.broadcast(control))?;"),
+    ("the barrier overtakes rows of side outputs", "dataflow/src/output.rs", "        self.drain_sides()?;\n        self.edges.broadcast(control)?;", "        self.edges.broadcast(control)?;"),
     ("the barrier overtakes rows that wait to be coalesced", "dataflow/src/exchange.rs", "        self.flush()?;\n        let control = ||", "        let control = ||"),
     ("channels are not aligned", "dataflow/src/gate.rs", "if is_ahead || channel.aligned || (channel.begun && !self.begun) {", "if is_ahead || (channel.begun && !self.begun) {"),
     ("output is committed before the pointer is written", "dataflow/src/sink.rs", "        if !committables.is_empty() {\n", "        if let Some(committer) = self.sink.committer() { committer.commit(&committables)?; }\n        if !committables.is_empty() {\n"),

@@ -20,6 +20,7 @@ use crate::element::CheckpointId;
 use crate::error::{Error, OperatorError};
 use crate::exchange::{EdgeSetup, Peer};
 use crate::graph::{JobGraph, VertexId};
+use crate::interrupt;
 use crate::key_group::range_of;
 use crate::mailbox::{Mail, Mailbox};
 use crate::network::EdgeId;
@@ -292,14 +293,16 @@ impl Runner {
             let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| {
                 let mut driver = TaskDriver::new(graph.clone(), setup);
                 let mut span = log.span(&graph, task).entered();
+                interrupt::attach(&driver.mailbox);
                 loop {
                     match driver.step()? {
                         Schedule::Now => {}
-                        Schedule::OnSignal(deadline) => driver.signal.wait(deadline),
+                        Schedule::OnSignal(deadline) => driver.mailbox.signal().wait(deadline),
                         Schedule::Never => return Ok(()),
                     }
                     if driver.id != task {
                         task = driver.id;
+                        interrupt::attach(&driver.mailbox);
                         drop(span);
                         span = log.span(&driver.graph, task).entered();
                     }
@@ -307,7 +310,7 @@ impl Runner {
             }));
             let failure = match outcome {
                 Ok(Ok(())) => None,
-                Ok(Err(error)) => Some(error),
+                Ok(Err(error)) => (!interrupt::was_interrupted()).then_some(error),
                 Err(panic) => {
                     Some(OperatorError::recoverable(format!("panicked: {}", panic_message(&*panic))))
                 }

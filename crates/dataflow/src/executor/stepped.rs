@@ -63,7 +63,8 @@ impl SteppedTask {
     /// lost wake-up hangs it here as it would in production.
     pub fn is_runnable(&mut self) -> bool {
         if let Schedule::OnSignal(deadline) = self.schedule
-            && (self.driver.signal.take() || deadline.is_some_and(|deadline| deadline <= monotonic::now()))
+            && (self.driver.mailbox.signal().take()
+                || deadline.is_some_and(|deadline| deadline <= monotonic::now()))
         {
             self.schedule = Schedule::Now;
         }

@@ -1,17 +1,16 @@
 //! The life cycle of a task, one step at a time: it opens its operators, runs, and after a rescale may continue as
 //! another subtask.
 //!
-//! A step never blocks on another task. The caller does the waiting: a thread in production, a seeded scheduler in a
-//! simulation.
+//! The caller does the waiting between steps: a thread in production, a seeded scheduler in a simulation.
 
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::{Reassignment, Step, TaskBody, TaskEvent, TaskId, TaskSetup};
-use crate::channel::Signal;
 use crate::error::OperatorResult;
 use crate::graph::JobGraph;
+use crate::mailbox::Mailbox;
 
 /// When a task wants its next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +33,7 @@ enum Phase {
 pub(crate) struct TaskDriver {
     pub(crate) id: TaskId,
     pub(crate) graph: Arc<JobGraph>,
-    pub(crate) signal: Arc<Signal>,
+    pub(crate) mailbox: Arc<Mailbox>,
     phase: Phase,
 }
 
@@ -44,8 +43,8 @@ impl TaskDriver {
     }
 
     fn opening(graph: Arc<JobGraph>, setup: TaskSetup, operators: Option<Box<dyn Any>>) -> Self {
-        let (id, signal) = (setup.id, setup.mailbox.signal().clone());
-        Self { id, graph, signal, phase: Phase::Opening(Box::new(setup), operators) }
+        let (id, mailbox) = (setup.id, setup.mailbox.clone());
+        Self { id, graph, mailbox, phase: Phase::Opening(Box::new(setup), operators) }
     }
 
     /// Takes one step. After an error the task has exited.

@@ -1,8 +1,8 @@
 //! A task: one subtask's mail, input and timers, processed one step at a time. [`operator`] reads from channels,
 //! [`source`] from an external system, and [`driver`] takes the steps of either.
 //!
-//! Invariants: a step never blocks on another task, but returns what `Shared::wait` says; input is consumed only while
-//! every output has capacity.
+//! Invariants: input is consumed only while every output has capacity. A step returns its wait (`Shared::wait`) instead
+//! of blocking, unless it has itself emitted far more than its channels hold (`output`).
 
 mod aligned;
 pub(crate) mod driver;
@@ -10,7 +10,7 @@ mod operator;
 mod shared;
 mod source;
 mod splits;
-mod wait_tracker;
+pub(crate) mod wait_tracker;
 
 use std::any::Any;
 use std::collections::BTreeSet;

@@ -12,7 +12,7 @@ use crate::stall::Wait;
 const DESCRIBE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct WaitTracker {
+pub(crate) struct WaitTracker {
     /// The first wait after the last progress.
     blocked_since: Option<Instant>,
     /// The latest description, and since when it has applied.
@@ -21,12 +21,12 @@ pub(super) struct WaitTracker {
 
 impl WaitTracker {
     /// The task has consumed input.
-    pub(super) fn on_progress(&mut self) {
+    pub(crate) fn on_progress(&mut self) {
         *self = Self::default();
     }
 
     /// The task is about to sleep. Returns when it must wake to describe its wait.
-    pub(super) fn on_sleep(
+    pub(crate) fn on_sleep(
         &mut self,
         mailbox: &Mailbox,
         now: Instant,
@@ -44,7 +44,7 @@ impl WaitTracker {
     }
 
     /// The task has woken, and may now be busy for long.
-    pub(super) fn on_wake(&self, mailbox: &Mailbox) {
+    pub(crate) fn on_wake(&self, mailbox: &Mailbox) {
         if self.described.is_some() {
             mailbox.publish_wait(None);
         }

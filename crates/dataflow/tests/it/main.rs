@@ -6,6 +6,7 @@ mod coordinator;
 mod exactly_once;
 mod hanging;
 mod live_config;
+mod long_steps;
 mod ownership;
 mod rescale;
 mod restored_splits;

@@ -132,6 +132,7 @@ where
     ) -> OperatorResult<()> {
         let Some(RunningKeyed { backend, state, .. }) = &mut self.running else { return Ok(()) };
         while let Some((time_ms, key)) = backend.pop_due(domain, now)? {
+            streamkeeper_dataflow::interrupt::check()?;
             let found = backend.find(&key)?;
             let (key, timers) = backend.enter(found)?;
             let timestamp = if domain == TimeDomain::EventTime { time_ms } else { Timestamp::MIN };

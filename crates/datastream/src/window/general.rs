@@ -327,6 +327,7 @@ where
         N: Push<F::Out>,
     {
         while let Some((time, slot, window)) = self.pop_due(event_time, now)? {
+            streamkeeper_dataflow::interrupt::check()?;
             let merging = self.assigner.is_merging();
             let is_cleanup = self.assigner.is_event_time() == event_time
                 && self.cleanup_time(&window).is_some_and(|cleanup| cleanup == time);

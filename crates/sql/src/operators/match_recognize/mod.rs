@@ -227,6 +227,7 @@ impl Partitions {
 
     /// Searches on with the next row of a partition.
     fn search(&mut self, key: u32, event: Event) -> OperatorResult<()> {
+        streamkeeper_dataflow::interrupt::check()?;
         self.give_up(key, event.time);
         let (spec, rows) = (&self.spec, &self.rows);
         let Partition { events, search, .. } = &mut self.partitions[key as usize];

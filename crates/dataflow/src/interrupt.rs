@@ -1,0 +1,71 @@
+//! Cancellation of a task in the middle of a step.
+//!
+//! The task loop checks for cancellation between steps, but one step can run for hours: a cross join of two
+//! large inputs, for example. The runtime therefore calls [`check`] for every batch that an operator emits.
+//! An operator calls it itself only in a loop that can run long without emitting.
+//!
+//! Invariant: an interrupted task exits as cancelled, not as failed. Its operators are dropped, so they need
+//! not be left in a consistent state.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use crate::error::{OperatorError, OperatorResult};
+use crate::mailbox::Mailbox;
+use crate::monotonic;
+use crate::stall::Wait;
+use crate::task::wait_tracker::WaitTracker;
+
+struct CurrentTask {
+    mailbox: Arc<Mailbox>,
+    was_interrupted: bool,
+}
+
+thread_local! {
+    static CURRENT: RefCell<Option<CurrentTask>> = const { RefCell::new(None) };
+}
+
+/// Makes the calling thread the thread of the task that owns `mailbox`.
+pub(crate) fn attach(mailbox: &Arc<Mailbox>) {
+    CURRENT.set(Some(CurrentTask { mailbox: mailbox.clone(), was_interrupted: false }));
+}
+
+/// Whether [`check`] has failed on this thread. The error that ends the task is then not a failure.
+pub(crate) fn was_interrupted() -> bool {
+    CURRENT.with_borrow(|task| task.as_ref().is_some_and(|task| task.was_interrupted))
+}
+
+/// Checks whether the task on this thread has been cancelled. It costs one atomic load, and always succeeds
+/// on a thread that runs no task.
+///
+/// # Errors
+/// When the task has been cancelled. The caller must propagate the error.
+pub fn check() -> OperatorResult<()> {
+    CURRENT.with_borrow_mut(|task| match task {
+        Some(task) if task.mailbox.is_cancelled() => {
+            task.was_interrupted = true;
+            Err(OperatorError::fatal("the task was cancelled"))
+        }
+        _ => Ok(()),
+    })
+}
+
+/// Blocks the task on this thread until `is_ready` holds, which is tested whenever the task is woken. Returns
+/// at once on a thread that runs no task. A long wait is published for stall detection, as `describe` gives it.
+///
+/// # Errors
+/// When the task is cancelled first.
+pub(crate) fn block_until(is_ready: impl Fn() -> bool, describe: impl Fn() -> Wait) -> OperatorResult<()> {
+    let Some(mailbox) = CURRENT.with_borrow(|task| Some(task.as_ref()?.mailbox.clone())) else {
+        return Ok(());
+    };
+    let mut tracker = WaitTracker::default();
+    while !is_ready() {
+        check()?;
+        mailbox.signal().wait(tracker.on_sleep(&mailbox, monotonic::now(), &describe));
+        tracker.on_wake(&mailbox);
+    }
+    // The wait may have consumed a notification for mail or input, which the task loop still needs.
+    mailbox.signal().notify();
+    Ok(())
+}

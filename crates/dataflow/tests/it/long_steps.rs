@@ -1,0 +1,91 @@
+//! A step that emits without end, as a large join does, is subject to backpressure and can be cancelled.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use streamkeeper_dataflow::batch::{MAX_BATCH_BYTES, Records, Rows};
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::executor::cancellation::left_behind;
+use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode};
+use streamkeeper_dataflow::job::{JobConfig, JobHandle, JobStatus, new_lineage, start};
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::restart::RestartStrategy;
+use streamkeeper_dataflow::{OperatorResult, interrupt};
+
+use crate::exactly_once::{Numbers, Pairs, config};
+
+type Step = dyn Fn(Pairs, &mut dyn Output<Pairs>) -> OperatorResult<()> + Send + Sync;
+
+struct Scripted(Arc<Step>);
+
+impl Operator<Pairs, Pairs> for Scripted {
+    fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
+        Ok(())
+    }
+
+    fn on_batch(&mut self, _: usize, batch: Pairs, out: &mut dyn Output<Pairs>) -> OperatorResult<()> {
+        self.0(batch, out)
+    }
+}
+
+/// Starts `source -> producer -> consumer`.
+fn start_job(producer: Arc<Step>, consumer: Arc<Step>) -> JobHandle {
+    let mut graph = JobGraph::new(128);
+    let numbers = Arc::new(Numbers { pause: Duration::ZERO, work: Arc::default() });
+    let mut from = graph.add_source("source", "source", 1, numbers, None, vec![]);
+    for (name, step) in [("long step", producer), ("consumer", consumer)] {
+        let factory = move || Box::new(Scripted(step.clone())) as Box<dyn Operator<_, _>>;
+        let input = Input { from, exchange: Exchange::Rebalance, index: 0 };
+        from = graph.add_operator(1, vec![input], OperatorNode::new(name, name, Arc::new(factory)), vec![]);
+    }
+    let lineage = new_lineage();
+    let mut config = JobConfig { channel_capacity_bytes: 1 << 20, ..config(&lineage, RestartStrategy::None) };
+    config.checkpointing.interval_ms = None;
+    start(graph, config, CheckpointStorage::in_memory(&lineage).expect("storage"), None).expect("valid")
+}
+
+fn cancel(job: JobHandle) {
+    job.cancel();
+    assert_eq!(job.wait().expect("an interrupted task has not failed"), JobStatus::Canceled);
+    assert!(left_behind().iter().all(|task| !task.task.starts_with("long step")));
+}
+
+#[test]
+fn a_step_that_emits_without_end_blocks_and_is_cancelled() {
+    const ROWS: usize = 40_000;
+    let (in_flight, (report, reports)) = (Arc::new(AtomicUsize::new(0)), mpsc::channel());
+    let sent = in_flight.clone();
+    let producer = move |_: Pairs, out: &mut dyn Output<Pairs>| {
+        let batch = Records::new(vec![(0, 0); ROWS], vec![0; ROWS]);
+        loop {
+            sent.fetch_add(batch.num_bytes(), Ordering::SeqCst);
+            out.emit(batch.clone())?;
+        }
+    };
+    let consumer = move |batch: Pairs, _: &mut dyn Output<Pairs>| {
+        std::thread::sleep(Duration::from_millis(10));
+        // The test stops listening before it cancels.
+        let _ = report.send(in_flight.fetch_sub(batch.num_bytes(), Ordering::SeqCst));
+        Ok(())
+    };
+    let job = start_job(Arc::new(producer), Arc::new(consumer));
+    let most = reports.iter().take(60).max().expect("batches arrive");
+    cancel(job);
+    assert!(most <= 3 * MAX_BATCH_BYTES, "{most} bytes were in flight");
+}
+
+#[test]
+fn a_step_that_emits_nothing_is_cancelled_at_its_check() {
+    let (report, reports) = mpsc::channel();
+    let producer = move |_: Pairs, _: &mut dyn Output<Pairs>| {
+        report.send(()).expect("the test waits");
+        loop {
+            interrupt::check()?;
+            std::thread::yield_now();
+        }
+    };
+    let job = start_job(Arc::new(producer), Arc::new(|_, _| Ok(())));
+    reports.recv().expect("the step begins");
+    cancel(job);
+}
