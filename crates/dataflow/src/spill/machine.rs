@@ -23,6 +23,11 @@ pub fn part_of_machine(fraction: f64) -> usize {
     (least as f64 * fraction) as usize
 }
 
+/// All limits, and the size of the one on the address space (0 if there is none).
+pub(super) fn all_limits() -> (Vec<Limit>, u64) {
+    (limits(&read), number(&read("/proc/self/limits"), "Max address space"))
+}
+
 fn read(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }

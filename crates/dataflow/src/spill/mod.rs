@@ -15,6 +15,8 @@ mod kept;
 pub mod machine;
 pub mod memory;
 mod merge;
+#[doc(hidden)]
+pub mod reservation;
 mod row_bytes;
 mod run;
 pub mod wide;

@@ -1,0 +1,108 @@
+//! Reservations of memory for large, short-lived allocations: a batch of very wide rows, or one huge value.
+//!
+//! Rust aborts the process when an allocation fails, and the kernel kills it at a container's limit. Code
+//! whose allocation size depends on the data therefore reserves the memory first, and fails only its own job.
+//!
+//! Invariant: concurrent reservations are added up, so two tasks are never granted the same free memory.
+
+use std::hint::black_box;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::machine::{self, Limit};
+use crate::error::{OperatorError, OperatorResult};
+
+/// Smaller reservations are granted without reading the system's limits: ordinary batches pay nothing.
+const MIN_CHECKED_BYTES: usize = 32 << 20;
+
+/// The part of each limit that reservations leave free for small allocations.
+const HEADROOM_PART: u64 = 32;
+
+/// The bytes of all live reservations of the process.
+static RESERVED: AtomicUsize = AtomicUsize::new(0);
+
+/// Memory that its holder may allocate. Drop it once the memory is allocated: the system counts it then.
+#[derive(Debug)]
+#[must_use]
+pub struct Reservation(usize);
+
+impl Reservation {
+    /// Reserves `bytes`. `purpose` is the subject of the error message, such as `a batch of joined rows`.
+    ///
+    /// # Errors
+    /// When the machine, the container or the address space has too little memory left.
+    pub fn new(bytes: usize, purpose: &str) -> OperatorResult<Self> {
+        if bytes < MIN_CHECKED_BYTES {
+            return Ok(Self(0));
+        }
+        // No machine has this much, and the sum cannot overflow.
+        let reservation = Self(bytes.min(usize::MAX >> 16));
+        let total = RESERVED.fetch_add(reservation.0, Ordering::Relaxed) + reservation.0;
+        let (limits, address_space) = machine::all_limits();
+        match exceeded(&limits, address_space, total, can_allocate) {
+            None => Ok(reservation),
+            Some(Limit { all, free }) => Err(OperatorError::fatal(format!(
+                "memory is nearly gone: {purpose} needs {} MiB, and {} of {} MiB are left. Use fewer or \
+                 shorter values, or give the process more memory",
+                bytes >> 20,
+                free.saturating_sub((total - reservation.0) as u64) >> 20,
+                all >> 20
+            ))),
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if self.0 > 0 {
+            RESERVED.fetch_sub(self.0, Ordering::Relaxed);
+        }
+    }
+}
+
+/// The first limit that has no room for `bytes`. The allocator does not unmap what was freed, so the address
+/// space (`ulimit -v`) can look full while the allocator has room: for that limit `can_allocate` decides.
+fn exceeded(
+    limits: &[Limit],
+    address_space: u64,
+    bytes: usize,
+    can_allocate: impl Fn(usize) -> bool,
+) -> Option<Limit> {
+    let is_short = |limit: &Limit| limit.free < bytes as u64 + limit.all / HEADROOM_PART;
+    let short = || limits.iter().copied().filter(is_short);
+    short().find(|limit| limit.all != address_space).or_else(|| short().find(|_| !can_allocate(bytes)))
+}
+
+/// Allocates and frees `bytes` without touching them.
+fn can_allocate(bytes: usize) -> bool {
+    let mut probe = Vec::<u8>::new();
+    let is_allocated = probe.try_reserve_exact(bytes).is_ok();
+    black_box(&probe);
+    is_allocated
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_limit_must_have_room_and_the_allocator_decides_for_the_address_space() {
+        let machine = Limit { all: 64_000, free: 16_000 };
+        let container = Limit { all: 3_200, free: 1_600 };
+        let addresses = Limit { all: 6_400, free: 300 };
+        let limits = [machine, container, addresses];
+        let short_of = |bytes, pooled| exceeded(&limits, addresses.all, bytes, |bytes| bytes <= pooled);
+        assert_eq!(short_of(100, 0), None);
+        assert_eq!(short_of(101, 0), Some(addresses));
+        assert_eq!(short_of(1_500, 2_000), None);
+        assert_eq!(short_of(1_501, 2_000), Some(container));
+        assert_eq!(short_of(15_000, usize::MAX), Some(machine));
+    }
+
+    #[test]
+    fn a_rejected_reservation_is_released() {
+        let error = Reservation::new(usize::MAX, "a test").unwrap_err();
+        assert!(error.to_string().starts_with("memory is nearly gone: a test needs"), "{error}");
+        assert!(!error.is_recoverable(), "a restart would need the same again");
+        assert!(Reservation::new(MIN_CHECKED_BYTES, "a test").is_ok());
+    }
+}
