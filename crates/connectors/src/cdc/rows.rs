@@ -8,6 +8,7 @@ use arrow::array::{
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 
 use crate::error::ConnectorError;
 use crate::formats::BATCH_ROWS;
@@ -15,9 +16,6 @@ use crate::formats::column::Column;
 use crate::formats::infinity::Infinity;
 use crate::schema::{DataType, Field, TypeKind, to_arrow_schema};
 use crate::table::{ROW_KIND_COLUMN, ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
-
-/// A batch is handed on when its values are this long, however few rows it has.
-const MAX_BATCH_BYTES: usize = 8 << 20;
 
 pub(crate) const INSERT: i8 = 0;
 pub(crate) const UPDATE_BEFORE: i8 = 1;

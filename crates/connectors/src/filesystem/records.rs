@@ -4,6 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_text::NotUtf8;
@@ -18,8 +19,6 @@ use crate::formats::{Content, Decoder, Doubt, RecordError, Told};
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
 /// A longer record is taken for a malformed one.
 const MAX_RECORD_BYTES: usize = 16 << 20;
-/// A batch is handed on when its strings are this long, however few rows it has.
-const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// What comes next of a split.
 pub(super) enum Next {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::csv;
@@ -115,7 +116,8 @@ impl Database {
                     ))
                 })?;
                 at += used;
-                let is_full = decoder.rows() >= BATCH_ROWS;
+                let is_full = decoder.rows() >= BATCH_ROWS
+                    || (decoder.rows() > 0 && decoder.num_bytes() >= MAX_BATCH_BYTES);
                 if (is_full || (is_end && decoder.rows() > 0)) && !takes(decoder.finish()?) {
                     return Ok(false);
                 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::notice::{self, Notices};
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -23,9 +24,6 @@ use super::failure;
 use super::rows::{Rows, Wanted};
 use super::splits::{Enumerator, Payload, Point, Position, Topics, owner, place_of};
 use crate::formats::BATCH_ROWS;
-
-/// A batch is handed on when its texts are this long, however few rows it has.
-const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// Topics as a table.
 #[derive(Clone)]

@@ -16,6 +16,7 @@ use parquet::errors::{ParquetError, Result as FileResult};
 use parquet::file::metadata::{FooterTail, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
 use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::schema::types::SchemaDescriptor;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::ParquetOptions;
@@ -33,8 +34,6 @@ use crate::schema::{Field, to_arrow_schema};
 const TAIL_BYTES: usize = 8;
 /// Most footers are in the last bytes of so many.
 const END_BYTES: u64 = 64 << 10;
-/// Batches are smaller if their rows would take more, as far as the footer tells.
-const MAX_BATCH_BYTES: i64 = 8 << 20;
 
 /// A file whose footer is known.
 pub(crate) struct ParquetFile {
@@ -251,10 +250,12 @@ impl ParquetRows {
         let schema = self.file.schema();
         let bytes: i64 = (0..metadata.num_columns())
             .filter(|leaf| read.contains(&schema.get_column_root_idx(*leaf)))
-            .map(|leaf| metadata.column(leaf).uncompressed_size())
-            .sum();
-        let each = (bytes / metadata.num_rows().max(1)).max(1);
-        let batch = usize::try_from(MAX_BATCH_BYTES / each).unwrap_or(1).clamp(1, BATCH_ROWS);
+            .map(|leaf| metadata.column(leaf))
+            // A dictionary stores a repeated value once, but a batch has it in every row.
+            .map(|chunk| chunk.uncompressed_size().max(chunk.unencoded_byte_array_data_bytes().unwrap_or(0)))
+            .fold(0, i64::saturating_add);
+        let each = usize::try_from(bytes / metadata.num_rows().max(1)).unwrap_or(0).max(1);
+        let batch = (MAX_BATCH_BYTES / each).clamp(1, BATCH_ROWS);
         let skipped = self.position.saturating_sub(before) as usize;
         let selection = (skipped > 0).then(|| {
             RowSelection::from(vec![RowSelector::skip(skipped), RowSelector::select(rows as usize - skipped)])
