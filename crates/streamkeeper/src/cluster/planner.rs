@@ -19,6 +19,7 @@ use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
 use streamkeeper_dataflow::job::Reconfigurer;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::is_setting;
+use streamkeeper_sql::error::ErrorKind;
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::{
@@ -65,8 +66,13 @@ impl SqlPlanner {
     }
 
     /// All of a job's text is within one limit.
-    pub(super) fn session(spec: &JobSpec) -> Result<(Session, PlannedJob), String> {
-        bounded(|| Self::session_here(spec)).map_err(|error| error.message)?
+    pub(super) fn session(spec: &JobSpec) -> Result<(Session, PlannedJob), PlanError> {
+        // `bounded` reports a thread that cannot be started as a configuration error. That is transient.
+        let planned = bounded(|| Self::session_here(spec)).map_err(|error| PlanError {
+            may_pass: error.kind == ErrorKind::Configuration,
+            reason: error.message,
+        })?;
+        Ok(planned?)
     }
 
     fn session_here(spec: &JobSpec) -> Result<(Session, PlannedJob), String> {
