@@ -32,6 +32,8 @@ const CODES: &[(&str, &str)] = &[
     ("division by zero", "22012"),
     ("; use TRY_CAST", "22P02"),
     ("memory is nearly gone", "53200"),
+    (", which exceeds the limit of ", "54000"),
+    ("the system gives no thread", "53000"),
     ("is not being grouped", "42803"),
     ("is ambiguous", "42702"),
     ("No match found for function", "42883"),

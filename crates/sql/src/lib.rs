@@ -1,11 +1,13 @@
 //! Flink SQL: text becomes statements ([`parser`]), statements become bound plans, and plans become operators on Arrow
 //! batches ([`operators`], [`expr`]). A [`session::Session`] does it all.
+mod batch_size;
 mod binder;
 pub mod catalog;
 pub mod config;
 pub mod error;
 mod explain;
 pub mod expr;
+mod gather;
 mod models;
 pub mod operators;
 mod optimizer;

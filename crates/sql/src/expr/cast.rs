@@ -20,8 +20,9 @@ use streamkeeper_connectors::schema::{DataType, MAX_LENGTH, TypeKind, time_unit}
 
 use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
 use super::decimal::{fits, pow10, rescale};
+use super::functions::bitmap;
 use super::temporal::{DAY_MS, millis, timestamp_at};
-use super::{EvalContext, EvalError, types};
+use super::{EvalContext, EvalError, budget, types};
 use crate::zone::Zone;
 
 /// Whether Flink has such a cast and it is built here.
@@ -75,7 +76,16 @@ pub(crate) fn cast_array(
     if from.kind == TypeKind::Null {
         return Ok(new_null_array(&to.to_arrow(), array.len()));
     }
+    if let TypeKind::Char(length) | TypeKind::Binary(length) = to.kind
+        && length != MAX_LENGTH
+    {
+        // Every value is padded to this length.
+        budget::require((length as usize).saturating_mul(array.len()))?;
+    }
     if types::is_string(&to.kind) {
+        if from.kind == TypeKind::Bitmap {
+            bitmap::require_expansion(array, bitmap::TEXT_BYTES)?;
+        }
         return Ok(to_string(array, from, to, ctx));
     }
     match (&from.kind, &to.kind) {

@@ -1,24 +1,27 @@
 //! From the bound tree to what runs on batches.
 //!
 //! Invariant: a part that can fail is evaluated only on the rows for which the query asks for it (branches of CASE, the
-//! right side of AND and OR).
+//! right side of AND and OR). Every node that allocates is charged to the [`budget`].
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arrow::array::{
     Array, ArrayRef, AsArray, BooleanArray, PrimitiveArray, RecordBatch, StringArray, UInt32Array,
 };
 use arrow::array::{BinaryArray, BooleanBuilder};
 use arrow::compute::kernels::zip::zip;
-use arrow::compute::{and_kleene, interleave, or_kleene, take, take_record_batch};
+use arrow::compute::{and_kleene, concat, interleave, or_kleene, take, take_record_batch};
 use arrow::datatypes::ArrowPrimitiveType;
 use streamkeeper_connectors::schema::DataType;
 
+use super::budget::{self, Frame};
 use super::functions::{Kernel, kernel};
 use super::infer::{FunctionError, built};
 use super::tree::operands;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, cast, clock, membership};
+use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, is_variable, range_bytes};
 use crate::models::Models;
 use crate::planning::{self, spend_bytes};
 use crate::udf::{UserFunction, UserFunctions};
@@ -83,7 +86,26 @@ impl ColumnarValue {
     pub fn into_array(self, rows: usize) -> Result<ArrayRef, EvalError> {
         match self {
             Self::Array(array) => Ok(array),
-            Self::Scalar(array) => Ok(take(&array, &UInt32Array::from(vec![0; rows]), None)?),
+            Self::Scalar(array) if rows == 1 => Ok(array),
+            Self::Scalar(array) => {
+                Frame::open().retain(array_bytes(&array).saturating_mul(rows))?;
+                Ok(take(&array, &UInt32Array::from_value(0, rows), None)?)
+            }
+        }
+    }
+
+    /// The bytes of the values of `rows`. A scalar counts once per row.
+    fn bytes(&self, rows: Range<usize>) -> usize {
+        match self {
+            Self::Array(array) => range_bytes(array.as_ref(), rows),
+            Self::Scalar(array) => array_bytes(array).saturating_mul(rows.len()),
+        }
+    }
+
+    fn slice(&self, rows: Range<usize>) -> Self {
+        match self {
+            Self::Array(array) => Self::Array(array.slice(rows.start, rows.len())),
+            Self::Scalar(_) => self.clone(),
         }
     }
 }
@@ -233,6 +255,7 @@ pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, Function
                         per_row,
                         types: args.iter().map(|a| a.data_type().clone()).collect(),
                         args: compiled,
+                        has_variable_size: is_variable(&data_type.to_arrow()),
                         data_type,
                         ctx: ctx.clone(),
                         memory: AtomicU64::new(0),
@@ -347,8 +370,14 @@ impl Expr for CastExpr {
         if batch.num_rows() == 0 {
             return Ok(no_rows(&self.data_type));
         }
-        let run =
-            |array: &ArrayRef| cast::cast_array(array, &self.from, &self.data_type, self.try_cast, &self.ctx);
+        let frame = Frame::open();
+        let run = |array: &ArrayRef| {
+            let result = cast::cast_array(array, &self.from, &self.data_type, self.try_cast, &self.ctx)?;
+            if !Arc::ptr_eq(array, &result) {
+                frame.retain(array_bytes(&result))?;
+            }
+            Ok::<_, EvalError>(result)
+        };
         Ok(match self.input.eval(batch)? {
             ColumnarValue::Array(array) => ColumnarValue::Array(run(&array)?),
             ColumnarValue::Scalar(array) => ColumnarValue::Scalar(run(&array)?),
@@ -364,6 +393,8 @@ struct CallExpr {
     name: &'static str,
     kernel: Kernel,
     per_row: bool,
+    /// The result is a string or a collection, so it may be as large as the arguments together.
+    has_variable_size: bool,
     args: Vec<ExprRef>,
     types: Vec<DataType>,
     data_type: DataType,
@@ -377,26 +408,67 @@ impl std::fmt::Debug for CallExpr {
     }
 }
 
-impl Expr for CallExpr {
-    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
-        if batch.num_rows() == 0 {
-            return Ok(no_rows(&self.data_type));
+impl CallExpr {
+    /// Runs the kernel on as many rows at a time as have a batch's worth of arguments. For a kernel that is
+    /// linear in its arguments, this bounds both its allocation and the time between cancellation checks.
+    fn apply(&self, values: &[ColumnarValue], rows: usize) -> Result<ArrayRef, EvalError> {
+        let input_bytes = |rows: Range<usize>| {
+            values.iter().map(|value| value.bytes(rows.clone())).fold(0, usize::saturating_add)
+        };
+        let all = input_bytes(0..rows);
+        if rows == 1 || all <= MAX_BATCH_BYTES {
+            return self.run_kernel(values, rows, all);
         }
-        let _clock = clock::hold();
-        let values = self.args.iter().map(|arg| arg.eval(batch)).collect::<Result<Vec<_>, _>>()?;
-        let scalar = !self.per_row && values.iter().all(|v| matches!(v, ColumnarValue::Scalar(_)));
-        let rows = if scalar { 1 } else { batch.num_rows() };
+        let (frame, mut parts, mut retained) = (Frame::open(), Vec::new(), 0);
+        for range in batch_size::ranges(rows, usize::MAX, |row| input_bytes(row..row + 1)) {
+            let values: Vec<_> = values.iter().map(|value| value.slice(range.clone())).collect();
+            let part = self.run_kernel(&values, range.len(), input_bytes(range))?;
+            retained += array_bytes(&part);
+            frame.retain(retained)?;
+            parts.push(part);
+        }
+        Ok(concat(&parts.iter().map(AsRef::as_ref).collect::<Vec<_>>())?)
+    }
+
+    fn run_kernel(
+        &self,
+        values: &[ColumnarValue],
+        rows: usize,
+        input_bytes: usize,
+    ) -> Result<ArrayRef, EvalError> {
         if planning::counts() && matches!(self.name, "REPLACE" | "REGEXP_REPLACE") {
             // The text can become as long as the product of two.
             let bytes = |value: Option<&ColumnarValue>| value.map_or(0, |value| bytes(value.array()));
             spend_bytes(bytes(values.first()).saturating_mul(bytes(values.last())));
         }
+        if self.has_variable_size {
+            budget::require(input_bytes)?;
+        }
         let (types, data_type, ctx, memory) = (&self.types, &self.data_type, &self.ctx, &self.memory);
-        let result = (self.kernel)(&Args { values: &values, types, data_type, ctx, rows, memory })
-            .map_err(|e| EvalError(format!("{}: {}", self.name, e.0)))?;
+        let result = (self.kernel)(&Args { values, types, data_type, ctx, rows, memory });
+        if memory.load(Ordering::Relaxed) != 0 {
+            budget::pin();
+        }
+        // A kernel that was denied memory returns anything.
+        let result = budget::require(0).and(result)?;
         if planning::counts() {
             spend_bytes(bytes(&result));
         }
+        Ok(result)
+    }
+}
+
+impl Expr for CallExpr {
+    fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
+        if batch.num_rows() == 0 {
+            return Ok(no_rows(&self.data_type));
+        }
+        let (_clock, frame) = (clock::hold(), Frame::open());
+        let values = self.args.iter().map(|arg| arg.eval(batch)).collect::<Result<Vec<_>, _>>()?;
+        let scalar = !self.per_row && values.iter().all(|v| matches!(v, ColumnarValue::Scalar(_)));
+        let rows = if scalar { 1 } else { batch.num_rows() };
+        let result = self.apply(&values, rows).map_err(|e| EvalError(format!("{}: {}", self.name, e.0)))?;
+        frame.retain(array_bytes(&result))?;
         Ok(if scalar { ColumnarValue::Scalar(result) } else { ColumnarValue::Array(result) })
     }
 
@@ -418,10 +490,14 @@ impl Expr for UserExpr {
         if rows == 0 {
             return Ok(no_rows(&self.data_type));
         }
+        let frame = Frame::open();
         let args = self.args.iter().map(|arg| arg.eval(batch)?.into_array(rows));
         let args: Vec<ArrayRef> = args.collect::<Result<_, _>>()?;
+        budget::pin();
         let result = self.function.evaluation.evaluate(&args, rows, &self.data_type);
-        result.map(ColumnarValue::Array).map_err(|e| EvalError(format!("{}: {}", self.function.name, e.0)))
+        let result = result.map_err(|e| EvalError(format!("{}: {}", self.function.name, e.0)))?;
+        frame.retain(array_bytes(&result))?;
+        Ok(ColumnarValue::Array(result))
     }
 
     fn data_type(&self) -> &DataType {
@@ -479,9 +555,11 @@ impl Expr for LogicExpr {
         let Some((first, rest)) = self.terms.split_first() else {
             return Err(EvalError("a chain of conditions has none".into()));
         };
+        let frame = Frame::open();
         let mut joined = first.condition.eval(batch)?.into_array(batch.num_rows())?.as_boolean().clone();
         for term in rest {
             joined = self.join(&joined, term, batch)?;
+            frame.retain(joined.len())?;
         }
         Ok(ColumnarValue::Array(Arc::new(joined)))
     }
@@ -503,6 +581,7 @@ impl Expr for CaseExpr {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         let rows = batch.num_rows();
         let (last, branches) = self.args.split_last().expect("CASE always has an ELSE");
+        let frame = Frame::open();
         if !self.lazy {
             let mut result = last.eval(batch)?.into_array(rows)?;
             for pair in branches.chunks_exact(2).rev() {
@@ -514,11 +593,13 @@ impl Expr for CaseExpr {
                     when.clone()
                 };
                 result = zip(&when, &pair[1].eval(batch)?.into_array(rows)?, &result)?;
+                frame.retain(array_bytes(&result))?;
             }
             return Ok(ColumnarValue::Array(result));
         }
         let mut sources: Vec<(usize, usize)> = vec![(0, 0); rows];
         let mut parts: Vec<ArrayRef> = Vec::new();
+        let mut retained = 0;
         let mut open: Vec<u32> = (0..rows as u32).collect();
         for pair in branches.chunks_exact(2) {
             let part = take_record_batch(batch, &UInt32Array::from(open.clone()))?;
@@ -527,9 +608,11 @@ impl Expr for CaseExpr {
             let hit = |i: usize| when.is_valid(i) && when.value(i);
             let taken: Vec<u32> = (0..open.len()).filter(|&i| hit(i)).map(|i| open[i]).collect();
             open = (0..open.len()).filter(|&i| !hit(i)).map(|i| open[i]).collect();
-            branch(&pair[1], batch, &taken, &mut sources, &mut parts)?;
+            retained += branch(&pair[1], batch, &taken, &mut sources, &mut parts)?;
+            frame.retain(retained)?;
         }
-        branch(last, batch, &open, &mut sources, &mut parts)?;
+        retained += branch(last, batch, &open, &mut sources, &mut parts)?;
+        frame.retain(retained)?;
         if parts.is_empty() {
             return Ok(ColumnarValue::Array(arrow::array::new_empty_array(&self.data_type.to_arrow())));
         }
@@ -542,20 +625,23 @@ impl Expr for CaseExpr {
     }
 }
 
+/// Evaluates a branch on `rows`, and returns the bytes of its values.
 fn branch(
     expr: &ExprRef,
     batch: &RecordBatch,
     rows: &[u32],
     sources: &mut [(usize, usize)],
     parts: &mut Vec<ArrayRef>,
-) -> Result<(), EvalError> {
+) -> Result<usize, EvalError> {
     if rows.is_empty() {
-        return Ok(());
+        return Ok(0);
     }
     let part = take_record_batch(batch, &UInt32Array::from(rows.to_vec()))?;
     for (i, row) in rows.iter().enumerate() {
         sources[*row as usize] = (parts.len(), i);
     }
-    parts.push(expr.eval(&part)?.into_array(rows.len())?);
-    Ok(())
+    let values = expr.eval(&part)?.into_array(rows.len())?;
+    let bytes = array_bytes(&values);
+    parts.push(values);
+    Ok(bytes)
 }

@@ -8,8 +8,9 @@ use arrow::array::{ArrayRef, BooleanArray};
 use memchr::memmem::Finder;
 use regex::Regex;
 
-use super::EvalError;
 use super::eval::Args;
+use super::functions::pattern::require_compilation;
+use super::{EvalError, budget};
 
 /// What a text has to be like.
 enum Like {
@@ -24,6 +25,7 @@ enum Like {
 impl Like {
     fn new(pattern: &str) -> Result<Self, EvalError> {
         if pattern.contains('_') {
+            require_compilation(pattern)?;
             let mut regex = String::from("(?s)^");
             for c in pattern.chars() {
                 match c {
@@ -39,6 +41,7 @@ impl Like {
         let Some((begin, rest)) = pattern.split_once('%') else { return Ok(Self::Equal) };
         let (within, end) = rest.rsplit_once('%').unwrap_or(("", rest));
         let within = within.split('%').filter(|part| !part.is_empty());
+        budget::require(within.clone().count() * size_of::<Finder<'_>>())?;
         let within = within.map(|part| Finder::new(part).into_owned()).collect();
         Ok(Self::Parts { begin: begin.to_owned(), within, end: end.to_owned() })
     }

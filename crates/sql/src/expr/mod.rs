@@ -2,6 +2,7 @@
 //! ([`Expr`]).
 
 pub mod bind;
+pub(crate) mod budget;
 mod cast;
 mod cast_text;
 pub(crate) mod clock;

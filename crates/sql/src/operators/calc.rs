@@ -2,11 +2,12 @@
 //!
 //! Invariant: a row that passes keeps its row kind and its place among the others; what need not be copied is shared
 //! with the input. The configuration is constant from one barrier to the next, CURRENT_WATERMARK from one watermark to the next.
+//! A batch whose results would be too large is computed and emitted in slices.
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions, UInt32Array};
-use arrow::compute::{filter_record_batch, take};
+use arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, RecordBatchOptions};
+use arrow::compute::filter_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
@@ -16,6 +17,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::ROW_KIND;
 use super::spec::CalcSpec;
+use crate::batch_size::array_bytes;
+use crate::expr::budget::{Slicer, charge_growth};
 use crate::expr::live::bind_config;
 use crate::expr::watermark::{bind_watermark, reads_watermark};
 use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, compile, fold};
@@ -28,6 +31,7 @@ pub struct Calc {
     config: Arc<ConfigSnapshot>,
     watermark: Timestamp,
     reads_watermark: bool,
+    slicer: Slicer,
 }
 
 impl Calc {
@@ -37,7 +41,14 @@ impl Calc {
         let live = spec.live.iter();
         let mut expressions = live.flat_map(|live| live.projection.iter().flatten().chain(&live.filter));
         let reads_watermark = expressions.any(reads_watermark);
-        Self { spec, schema, config: Arc::default(), watermark: MIN_WATERMARK, reads_watermark }
+        Self {
+            spec,
+            schema,
+            config: Arc::default(),
+            watermark: MIN_WATERMARK,
+            reads_watermark,
+            slicer: Slicer::default(),
+        }
     }
 
     /// What its batches look like.
@@ -60,18 +71,15 @@ impl Calc {
     }
 
     /// `None`: no row is left.
-    fn compute(&self, batch: RecordBatch) -> OperatorResult<Option<RecordBatch>> {
+    fn compute(&self, batch: &RecordBatch) -> OperatorResult<Option<RecordBatch>> {
         // All columns of a row show one time.
         let _clock = clock::hold();
-        let batch = match &self.spec.filter {
-            None => batch,
-            Some(filter) => match select(filter, &batch)? {
-                Selection::All => batch,
-                Selection::None => return Ok(None),
-                Selection::Some(mask) => filter_record_batch(&batch, &mask)?,
-            },
-        };
-        if batch.num_rows() == 0 { Ok(None) } else { self.project(&batch).map(Some) }
+        let selection = self.spec.filter.as_ref().map(|filter| select(filter, batch)).transpose()?;
+        match selection.unwrap_or(Selection::All) {
+            Selection::All => self.project(batch).map(Some),
+            Selection::None => Ok(None),
+            Selection::Some(mask) => self.project(&filter_record_batch(batch, &mask)?).map(Some),
+        }
     }
 
     fn project(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
@@ -80,9 +88,13 @@ impl Calc {
         match &self.spec.projection {
             None => columns.extend_from_slice(batch.columns()),
             Some(projection) => {
-                for expr in projection {
-                    columns.push(into_array(expr.eval(batch).map_err(failed)?, rows)?);
-                }
+                let evaluate = || {
+                    let values = projection.iter().map(|expr| expr.eval(batch)?.into_array(rows));
+                    values.collect::<Result<Vec<_>, _>>()
+                };
+                let bytes = |columns: &[ArrayRef]| columns.iter().map(array_bytes).sum::<usize>();
+                let growth = |values: &Vec<ArrayRef>| bytes(values).saturating_sub(bytes(batch.columns()));
+                columns.extend(charge_growth(evaluate, growth).map_err(failed)?);
                 if self.spec.changelog {
                     let kinds = batch.columns().last().ok_or_else(|| missing_row_kind("calc"))?;
                     columns.push(Arc::clone(kinds));
@@ -122,10 +134,8 @@ impl Operator<RecordBatch, RecordBatch> for Calc {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        match self.compute(batch)? {
-            Some(batch) => out.emit(batch),
-            None => Ok(()),
-        }
+        let emit = |_: &RecordBatch, rows: Option<RecordBatch>| rows.map_or(Ok(()), |rows| out.emit(rows));
+        self.slicer.for_each(&batch, |slice| self.compute(slice), emit)
     }
 }
 
@@ -150,15 +160,6 @@ pub(crate) fn select(condition: &ExprRef, batch: &RecordBatch) -> OperatorResult
         ColumnarValue::Array(_) if kept == batch.num_rows() => Selection::All,
         ColumnarValue::Array(_) => Selection::Some(mask.clone()),
     })
-}
-
-/// One value per row.
-pub(crate) fn into_array(value: ColumnarValue, rows: usize) -> OperatorResult<ArrayRef> {
-    match value {
-        ColumnarValue::Array(array) => Ok(array),
-        ColumnarValue::Scalar(array) if rows == 1 => Ok(array),
-        ColumnarValue::Scalar(array) => Ok(take(array.as_ref(), &UInt32Array::from_value(0, rows), None)?),
-    }
 }
 
 /// The Arrow schema of `fields`, with the row-kind column at the end if asked.

@@ -25,6 +25,7 @@ use super::keyed::{ByKey, Declared, Keyed, Used};
 use super::keys::{GroupTable, key_columns};
 use super::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use super::spec::GroupAggregateSpec;
+use crate::batch_size;
 
 const STATE: &str = "accState";
 const OUTPUT_ROWS: usize = 8192;
@@ -98,7 +99,25 @@ impl Groups {
         out.emit(RecordBatch::try_new(self.output.clone(), columns)?)
     }
 
+    /// Processes as many rows at a time as have a batch's worth of results. Each row of a LISTAGG, for example,
+    /// emits its whole group.
     fn process(
+        &mut self,
+        batch: &RecordBatch,
+        ids: &[u32],
+        retract: Option<&[bool]>,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let Some(bytes) = self.aggregates.running_bytes(self.table.capacity(), ids, batch) else {
+            return self.process_slice(batch, ids, retract, out);
+        };
+        batch_size::ranges_of(&bytes).try_for_each(|rows| {
+            let retract = retract.map(|retract| &retract[rows.clone()]);
+            self.process_slice(&batch.slice(rows.start, rows.len()), &ids[rows], retract, out)
+        })
+    }
+
+    fn process_slice(
         &mut self,
         batch: &RecordBatch,
         ids: &[u32],
@@ -366,10 +385,15 @@ impl ByKey for Groups {
             self.aggregates.grow(1);
             ids.push(0);
         }
+        let key_bytes = self.table.bytes(0) / self.table.capacity().max(1);
         for ids in ids.chunks(OUTPUT_ROWS) {
-            let mut columns = self.table.key_columns(ids)?;
-            columns.extend(self.aggregates.evaluate(ids)?);
-            out.emit(RecordBatch::try_new(self.output.clone(), columns)?)?;
+            let mut bytes = self.aggregates.result_bytes(ids);
+            bytes.iter_mut().for_each(|bytes| *bytes += key_bytes);
+            for groups in batch_size::ranges_of(&bytes) {
+                let mut columns = self.table.key_columns(&ids[groups.clone()])?;
+                columns.extend(self.aggregates.evaluate(&ids[groups])?);
+                out.emit(RecordBatch::try_new(self.output.clone(), columns)?)?;
+            }
         }
         Ok(())
     }

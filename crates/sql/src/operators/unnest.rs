@@ -5,18 +5,19 @@
 
 use std::sync::Arc;
 
-use arrow::array::{
-    Array, ArrayRef, AsArray, Int32Array, OffsetSizeTrait, RecordBatch, StructArray, UInt32Array,
-};
+use arrow::array::{Array, ArrayRef, AsArray, Int32Array, OffsetSizeTrait, RecordBatch, StructArray};
 use arrow::buffer::NullBuffer;
-use arrow::compute::{cast, take};
+use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Int32Type, SchemaRef};
 use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::calc::{changelog_schema, failed, into_array, missing_row_kind};
+use super::calc::{changelog_schema, failed, missing_row_kind};
 use super::spec::UnnestSpec;
+use crate::batch_size::{self, row_bytes, widest_row};
+use crate::expr::budget::Slicer;
+use crate::gather::{NO_ROW, take_rows};
 
 const OUTPUT_ROWS: usize = 8192;
 
@@ -25,6 +26,7 @@ const OUTPUT_ROWS: usize = 8192;
 pub struct Unnest {
     spec: UnnestSpec,
     schema: SchemaRef,
+    slicer: Slicer,
 }
 
 /// The collections of a batch, one per row.
@@ -43,8 +45,11 @@ struct Collections {
 /// Output rows that were not emitted yet.
 #[derive(Default)]
 struct Pending {
+    /// An upper bound of the bytes of an output row.
+    widest: usize,
     rows: Vec<u32>,
-    elements: Vec<Option<u32>>,
+    /// [`NO_ROW`] for the NULL row of an outer UNNEST.
+    elements: Vec<u32>,
     positions: Vec<Option<i32>>,
 }
 
@@ -52,12 +57,13 @@ impl Unnest {
     /// An UNNEST of one expression.
     pub fn new(spec: UnnestSpec) -> Self {
         let schema = changelog_schema(&spec.output, spec.changelog);
-        Self { spec, schema }
+        Self { spec, schema, slicer: Slicer::default() }
     }
 
     fn collections(&self, batch: &RecordBatch) -> OperatorResult<Collections> {
         let collection = &self.spec.collection;
-        let array = into_array(collection.eval(batch).map_err(failed)?, batch.num_rows())?;
+        let array =
+            collection.eval(batch).and_then(|value| value.into_array(batch.num_rows())).map_err(failed)?;
         let multiset = matches!(collection.data_type().kind, TypeKind::Multiset(_));
         match array.data_type() {
             ArrowType::List(_) => {
@@ -82,6 +88,45 @@ impl Unnest {
         }
     }
 
+    fn expand(
+        &self,
+        batch: &RecordBatch,
+        collections: &Collections,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let widest = widest_row(batch.columns()).saturating_add(widest_row(&collections.columns));
+        let mut pending = Pending { widest, ..Pending::default() };
+        for row in 0..batch.num_rows() {
+            let elements = if collections.is_null(row) {
+                0..0
+            } else {
+                collections.offsets[row]..collections.offsets[row + 1]
+            };
+            let mut position = 0;
+            for element in elements {
+                // As in Flink, a row that is NULL is none.
+                if collections.null_elements.as_ref().is_some_and(|nulls| nulls.is_null(element)) {
+                    continue;
+                }
+                for _ in 0..collections.count(element) {
+                    position += 1;
+                    pending.rows.push(row as u32);
+                    pending.elements.push(element as u32);
+                    pending.positions.push(Some(position));
+                    if pending.rows.len() == OUTPUT_ROWS {
+                        self.emit(batch, collections, &mut pending, out)?;
+                    }
+                }
+            }
+            if position == 0 && self.spec.outer {
+                pending.rows.push(row as u32);
+                pending.elements.push(NO_ROW);
+                pending.positions.push(None);
+            }
+        }
+        self.emit(batch, collections, &mut pending, out)
+    }
+
     fn emit(
         &self,
         batch: &RecordBatch,
@@ -89,29 +134,27 @@ impl Unnest {
         pending: &mut Pending,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if pending.rows.is_empty() {
-            return Ok(());
+        let widest = pending.widest;
+        let Pending { rows, elements, positions, .. } =
+            std::mem::replace(pending, Pending { widest, ..Pending::default() });
+        let (input, kinds) = batch.columns().split_at(self.spec.input.len());
+        let bytes = |at: usize| {
+            row_bytes(input, rows[at] as usize) + row_bytes(&collections.columns, elements[at] as usize)
+        };
+        for range in batch_size::ranges(rows.len(), widest, bytes) {
+            let mut columns = take_rows(input, &rows[range.clone()])?;
+            columns.extend(take_rows(&collections.columns, &elements[range.clone()])?);
+            if self.spec.with_ordinality {
+                let positions: ArrayRef = Arc::new(Int32Array::from(positions[range.clone()].to_vec()));
+                columns.push(cast(&positions, self.schema.field(columns.len()).data_type())?);
+            }
+            if self.spec.changelog {
+                let kinds = kinds.get(..1).ok_or_else(|| missing_row_kind("UNNEST"))?;
+                columns.extend(take_rows(kinds, &rows[range])?);
+            }
+            out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;
         }
-        let pending = std::mem::take(pending);
-        let rows = UInt32Array::from(pending.rows);
-        let elements = UInt32Array::from(pending.elements);
-        let mut columns = Vec::with_capacity(self.schema.fields().len());
-        for column in &batch.columns()[..self.spec.input.len()] {
-            columns.push(take(column.as_ref(), &rows, None)?);
-        }
-        for column in &collections.columns {
-            columns.push(take(column.as_ref(), &elements, None)?);
-        }
-        if self.spec.with_ordinality {
-            let positions: ArrayRef = Arc::new(Int32Array::from(pending.positions));
-            columns.push(cast(&positions, self.schema.field(columns.len()).data_type())?);
-        }
-        if self.spec.changelog {
-            let kinds =
-                batch.columns().get(self.spec.input.len()).ok_or_else(|| missing_row_kind("UNNEST"))?;
-            columns.push(take(kinds.as_ref(), &rows, None)?);
-        }
-        out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)
+        Ok(())
     }
 }
 
@@ -150,36 +193,7 @@ impl Operator<RecordBatch, RecordBatch> for Unnest {
         batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let collections = self.collections(&batch)?;
-        let mut pending = Pending::default();
-        for row in 0..batch.num_rows() {
-            let elements = if collections.is_null(row) {
-                0..0
-            } else {
-                collections.offsets[row]..collections.offsets[row + 1]
-            };
-            let mut position = 0;
-            for element in elements {
-                // As in Flink, a row that is NULL is none.
-                if collections.null_elements.as_ref().is_some_and(|nulls| nulls.is_null(element)) {
-                    continue;
-                }
-                for _ in 0..collections.count(element) {
-                    position += 1;
-                    pending.rows.push(row as u32);
-                    pending.elements.push(Some(element as u32));
-                    pending.positions.push(Some(position));
-                    if pending.rows.len() == OUTPUT_ROWS {
-                        self.emit(&batch, &collections, &mut pending, out)?;
-                    }
-                }
-            }
-            if position == 0 && self.spec.outer {
-                pending.rows.push(row as u32);
-                pending.elements.push(None);
-                pending.positions.push(None);
-            }
-        }
-        self.emit(&batch, &collections, &mut pending, out)
+        let expand = |slice: &RecordBatch, collections| self.expand(slice, &collections, out);
+        self.slicer.for_each(&batch, |slice| self.collections(slice), expand)
     }
 }

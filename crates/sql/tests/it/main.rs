@@ -6,6 +6,7 @@ mod calc_sink_kinds;
 mod calc_unnest;
 mod catalog;
 mod catalogs;
+mod expanding_queries;
 mod files;
 mod functions;
 mod join_interval;

@@ -13,6 +13,7 @@ use streamkeeper_connectors::schema::{DataType, TypeKind};
 use super::signature::Nulls::OfArguments;
 use super::signature::{Function, Typed, bytes, function, inferred, nullable, string};
 use super::string::texts;
+use crate::expr::budget;
 use crate::expr::eval::Args;
 use crate::expr::infer::{FunctionError, coerce};
 use crate::expr::{EvalError, ScalarExpr};
@@ -56,6 +57,7 @@ pub(crate) const TABLE: &[Function] = &[
         a.values[0].clone().into_array(a.rows)
     }),
     function("BITMAP_TO_STRING", "the numbers as {1,2}", "P", string, OfArguments, |a| {
+        require_expansion(a.values[0].array(), TEXT_BYTES)?;
         let bitmap = a.bin(0);
         texts(a, |i, out| {
             out.push_str(&bitmap_text(bitmap.get(i)?));
@@ -64,6 +66,16 @@ pub(crate) const TABLE: &[Function] = &[
     }),
     combines("BITMAP_XOR", "the numbers in one of the bitmaps only", |a| combine(a, BitXor::bitxor)),
 ];
+
+/// The bytes that a number takes while a bitmap is formatted as text.
+pub(crate) const TEXT_BYTES: usize = 16;
+
+/// Asks the budget for `bytes` per number of the bitmaps: a few bytes can encode billions of numbers.
+pub(crate) fn require_expansion(bitmaps: &ArrayRef, bytes: usize) -> Result<(), EvalError> {
+    let bitmaps = bitmaps.as_binary::<i32>().iter().flatten();
+    let numbers = bitmaps.map(|bitmap| Ok(read(bitmap)?.len())).sum::<Result<u64, EvalError>>()?;
+    budget::require(usize::try_from(numbers).unwrap_or(usize::MAX).saturating_mul(bytes))
+}
 
 /// The bitmap in these bytes.
 pub(crate) fn read(bytes: &[u8]) -> Result<RoaringBitmap, EvalError> {
@@ -126,6 +138,7 @@ fn cardinality(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 fn to_array(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
+    require_expansion(a.values[0].array(), size_of::<i32>())?;
     let (bitmap, mut lists) = (a.bin(0), ListBuilder::new(Int32Builder::new()));
     for row in 0..a.rows {
         if let Some(bytes) = bitmap.get(row) {

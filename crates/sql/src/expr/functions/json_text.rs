@@ -22,7 +22,20 @@ pub(crate) enum Json {
 impl Json {
     /// The value at the start of a text; what comes after it does not count. `None` when there is none.
     pub(crate) fn parse(text: &str) -> Option<Self> {
+        // The tree can be many times as large as the text.
+        crate::expr::budget::allow(text.len().saturating_mul(4))?;
         Reader { text, at: 0 }.value(0)
+    }
+
+    /// The approximate bytes of a copy.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Null | Self::Bool(_) => 0,
+                Self::Number(text) | Self::Text(text) => text.len(),
+                Self::Array(items) => items.iter().map(Self::bytes).sum(),
+                Self::Object(fields) => fields.iter().map(|(name, value)| name.len() + value.bytes()).sum(),
+            }
     }
 
     /// The number, unless it is none.

@@ -18,7 +18,7 @@ use arrow::row::{RowConverter, Rows, SortField};
 use super::string::texts;
 use crate::expr::equality::in_order;
 use crate::expr::eval::Args;
-use crate::expr::{ColumnarValue, EvalError};
+use crate::expr::{ColumnarValue, EvalError, budget};
 
 /// An argument that is an array: where in `values` the elements of a row are.
 pub(crate) struct Lists<'a> {
@@ -263,7 +263,7 @@ pub(crate) fn pick(
 ) -> Result<ArrayRef, EvalError> {
     let rows = (0..a.rows).map(|row| Ok(choose(row)?.map(|i| i as u32)));
     let places = rows.collect::<Result<arrow::array::UInt32Array, EvalError>>()?;
-    Ok(arrow::compute::take(values, &places, None)?)
+    Ok(crate::gather::take(values, &places)?)
 }
 
 pub(crate) fn extreme(a: &Args<'_>, greatest: bool) -> Result<ArrayRef, EvalError> {
@@ -303,9 +303,9 @@ pub(crate) fn join(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let parts = range.filter_map(|i| if values.is_valid(i) { Some(values.value(i)) } else { instead });
         for (n, part) in parts.enumerate() {
             if n > 0 {
-                out.push_str(separator);
+                budget::push(out, separator)?;
             }
-            out.push_str(part);
+            budget::push(out, part)?;
         }
         Some(())
     })
@@ -329,6 +329,7 @@ pub(crate) fn choose(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 pub(crate) fn repeated(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let times = a.prim::<arrow::datatypes::Int64Type>(0);
     let mut lists = arrow::array::ListBuilder::new(arrow::array::BooleanBuilder::new());
+    let mut elements = 0;
     for row in 0..a.rows {
         let count = usize::try_from(times.get(row).unwrap_or(0)).unwrap_or(0);
         if count > MAX_REPEATED {
@@ -336,6 +337,8 @@ pub(crate) fn repeated(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 "a row is there {count} times, which is more than {MAX_REPEATED}"
             )));
         }
+        elements += count;
+        budget::require(elements)?;
         lists.values().append_n(count, true);
         lists.append(true);
     }

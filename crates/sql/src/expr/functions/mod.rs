@@ -14,7 +14,7 @@ mod json_text;
 pub(super) mod lists;
 mod maps;
 mod math;
-mod pattern;
+pub(super) mod pattern;
 mod printf;
 pub(super) mod regexp;
 pub(crate) mod signature;

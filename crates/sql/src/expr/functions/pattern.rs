@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use regex::{Regex, RegexBuilder};
 
 use crate::expr::EvalError;
+use crate::expr::budget;
 
 /// How many compiled patterns a thread keeps; when patterns come from data, all are dropped then.
 const KEPT: usize = 256;
@@ -39,11 +40,18 @@ impl Patterns {
     }
 }
 
+/// Asks the budget for the syntax tree of a pattern, which is built before [`SIZE_LIMIT`] applies.
+pub(crate) fn require_compilation(pattern: &str) -> Result<(), EvalError> {
+    const NODE_BYTES: usize = 128;
+    budget::require(pattern.len().saturating_mul(NODE_BYTES))
+}
+
 fn cached(pattern: &str) -> Result<Option<Regex>, EvalError> {
     COMPILED.with_borrow_mut(|kept| {
         if let Some(regex) = kept.get(pattern) {
             return Ok(regex.clone());
         }
+        require_compilation(pattern)?;
         let compiled = RegexBuilder::new(&as_in_java(pattern)).crlf(true).size_limit(SIZE_LIMIT).build();
         let regex = match compiled {
             Ok(regex) => Some(regex),

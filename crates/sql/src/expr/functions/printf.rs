@@ -10,6 +10,7 @@ use super::signature::Nulls::Always;
 use super::signature::{Function, function, string};
 use super::string::texts;
 use crate::expr::EvalError;
+use crate::expr::budget;
 use crate::expr::cast_text::{double_text, float_text, value_text};
 use crate::expr::eval::Args;
 
@@ -129,6 +130,7 @@ fn write(format: &str, values: &[Value], out: &mut String) -> Option<()> {
             }
         };
         pad(&piece, &text, out)?;
+        budget::allow(out.len())?;
     }
     out.push_str(rest);
     Some(())

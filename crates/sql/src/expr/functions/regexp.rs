@@ -15,7 +15,7 @@ use super::signature::Nulls::{Always, OfArguments};
 use super::signature::{Function, boolean, function, int, string, strings};
 use super::string::texts;
 use crate::expr::eval::{Args, Col};
-use crate::expr::{ColumnarValue, EvalError, ScalarExpr, like};
+use crate::expr::{ColumnarValue, EvalError, ScalarExpr, budget, like};
 
 pub(crate) const TABLE: &[Function] = &[
     function(
@@ -31,7 +31,7 @@ pub(crate) const TABLE: &[Function] = &[
         },
     ),
     function("REGEXP_COUNT", "how often the regular expression matches", "SS", int, Always, |a| {
-        ints(a, |regex, text| regex.find_iter(text).count() as i32)
+        ints(a, |regex, text| interruptible(regex.find_iter(text), text).count() as i32)
     }),
     function(
         "REGEXP_EXTRACT",
@@ -88,6 +88,12 @@ pub(crate) const TABLE: &[Function] = &[
         str_to_map,
     ),
 ];
+
+/// Ends the matches in `text` when the task is cancelled: the search for each can scan all that is left.
+fn interruptible<T>(matches: impl Iterator<Item = T>, text: &str) -> impl Iterator<Item = T> {
+    let bytes = text.len();
+    matches.take_while(move |_| budget::poll(bytes).is_some())
+}
 
 fn booleans(a: &Args<'_>, one: impl Fn(Option<&Regex>, &str) -> bool) -> Result<ArrayRef, EvalError> {
     let (text, pattern, mut patterns) = (a.str(0), a.str(1), Patterns::default());
@@ -151,7 +157,7 @@ fn extract_all(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             lists.append_null();
             continue;
         };
-        for found in regex.captures_iter(text) {
+        for found in interruptible(regex.captures_iter(text), text) {
             lists.values().append_option(found.get(index).map(|found| found.as_str()));
         }
         lists.append(true);
@@ -172,7 +178,13 @@ fn replace(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 return None;
             }
         };
-        out.push_str(&regex.replace_all(text, regex::NoExpand(with)));
+        let mut done = 0;
+        for found in interruptible(regex.find_iter(text), text) {
+            out.push_str(&text[done..found.start()]);
+            budget::push(out, with)?;
+            done = found.end();
+        }
+        out.push_str(&text[done..]);
         Some(())
     });
     failed.map_or(result, Err)
@@ -280,11 +292,11 @@ fn is_like(text: &[char], parts: &[Part]) -> bool {
             Some(Part::AnyOne) => (t, p) = (t + 1, p + 1),
             Some(Part::One(c)) if *c == text[t] => (t, p) = (t + 1, p + 1),
             _ => match retry {
-                Some((after, from)) => {
+                Some((after, from)) if budget::poll(t - from).is_some() => {
                     retry = Some((after, from + 1));
                     (t, p) = (from + 1, after);
                 }
-                None => return false,
+                _ => return false,
             },
         }
     }
@@ -322,11 +334,16 @@ fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         };
         let mut found: Vec<(&str, Option<&str>)> = Vec::new();
         if !text.is_empty() {
-            let mut all: Vec<_> = by.split(text).collect();
+            // The list of parts can be many times as large as the text.
+            budget::require(text.len().saturating_mul(4))?;
+            let mut all: Vec<_> = interruptible(by.split(text), text).collect();
             while all.last().is_some_and(|part| part.is_empty()) {
                 all.pop();
             }
             for part in all {
+                if budget::poll(found.len()).is_none() {
+                    break;
+                }
                 let mut sides = key_by.splitn(part, 2);
                 let (key, value) = (sides.next().unwrap_or(""), sides.next());
                 match found.iter_mut().find(|(known, _)| *known == key) {

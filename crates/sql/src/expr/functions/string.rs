@@ -13,7 +13,7 @@ use self::parts::{instr, locate, split, split_index};
 use super::signature::Nulls::{Always, Never, OfArguments, OfFirst};
 use super::signature::{Function, boolean, first, function, int, string, strings, varying, written};
 use crate::expr::eval::Args;
-use crate::expr::{EvalError, ScalarExpr, call};
+use crate::expr::{EvalError, ScalarExpr, budget, call};
 
 /// The longest string that REPEAT, LPAD and RPAD make, in bytes.
 const LONGEST: usize = 16 << 20;
@@ -135,10 +135,7 @@ pub(crate) const TABLE: &[Function] = &[
     function("REPEAT", "the text so many times", "SI", string, OfArguments, repeat),
     function("REPLACE", "the text with the third in place of each second", "SSS", string, OfArguments, |a| {
         let (text, from, to) = (a.str(0), a.str(1), a.str(2));
-        texts(a, |i, out| {
-            replace(text.get(i)?, from.get(i)?, to.get(i)?, out);
-            Some(())
-        })
+        texts(a, |i, out| replace(text.get(i)?, from.get(i)?, to.get(i)?, out))
     })
     .total(),
     function("REVERSE", "the text from its end to its start", "S", string, Always, |a| {
@@ -243,13 +240,21 @@ pub(crate) fn texts(
     mut one: impl FnMut(usize, &mut String) -> Option<()>,
 ) -> Result<ArrayRef, EvalError> {
     let mut result = StringBuilder::with_capacity(a.rows, a.rows * 8);
-    let mut text = String::new();
+    let (mut text, mut available) = (String::new(), budget::available());
     for row in 0..a.rows {
         text.clear();
-        match one(row, &mut text) {
-            Some(()) => result.append_value(&text),
-            None => result.append_null(),
+        if one(row, &mut text).is_none() {
+            // The row may have been denied memory.
+            budget::require(0)?;
+            result.append_null();
+            continue;
         }
+        let bytes = result.values_slice().len() + text.len();
+        if bytes > available {
+            budget::require(bytes)?;
+            available = budget::available();
+        }
+        result.append_value(&text);
     }
     Ok(Arc::new(result.finish()))
 }
@@ -319,7 +324,7 @@ fn concat_ws(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let separator = parts[0].get(i)?;
         for (n, part) in parts[1..].iter().filter_map(|part| part.get(i)).enumerate() {
             if n > 0 {
-                out.push_str(separator);
+                budget::push(out, separator)?;
             }
             out.push_str(part);
         }
@@ -412,20 +417,22 @@ fn repeat(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             too_long = Some(length);
             return None;
         }
-        (0..if text.is_empty() { 0 } else { count }).for_each(|_| out.push_str(text));
+        budget::allow(length)?;
+        out.push_str(&text.repeat(count));
         Some(())
     });
     bounded(too_long, result)
 }
 
-fn replace(text: &str, from: &str, to: &str, out: &mut String) {
+fn replace(text: &str, from: &str, to: &str, out: &mut String) -> Option<()> {
     let mut done = 0;
     for (at, found) in text.match_indices(from) {
         out.push_str(&text[done..at]);
-        out.push_str(to);
+        budget::push(out, to)?;
         done = at + found.len();
     }
     out.push_str(&text[done..]);
+    Some(())
 }
 
 fn overlay_type(args: &[ScalarExpr]) -> TypeKind {
@@ -491,6 +498,7 @@ fn translate(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     texts(a, |i, out| {
         let (text, from, to) = (text.get(i)?, from.get(i).unwrap_or(""), to.get(i).unwrap_or(""));
         for c in text.chars() {
+            budget::poll(from.len())?;
             match from.chars().position(|f| f == c) {
                 Some(place) => out.extend(to.chars().nth(place)),
                 None => out.push(c),
@@ -501,8 +509,9 @@ fn translate(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 }
 
 fn strip<'a>(text: &'a str, set: &str, start: bool, end: bool) -> &'a str {
-    let text = if start { text.trim_start_matches(|c| set.contains(c)) } else { text };
-    if end { text.trim_end_matches(|c| set.contains(c)) } else { text }
+    let is_stripped = |c| budget::poll(set.len()).is_some() && set.contains(c);
+    let text = if start { text.trim_start_matches(is_stripped) } else { text };
+    if end { text.trim_end_matches(is_stripped) } else { text }
 }
 
 /// `TRIM(side, characters, text)`.

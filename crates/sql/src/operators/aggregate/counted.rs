@@ -19,7 +19,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{RowCodec, list, list_type, unlist};
 use super::wide::Format;
-use super::{Accumulator, BOXED, ENTRY, row_by_row};
+use super::{Accumulator, BOXED, ENTRY, GrowthGuard, ResultSize, row_by_row};
 use crate::expr::equality::in_order;
 
 /// What is made of the counted values.
@@ -269,6 +269,23 @@ impl Accumulator for Counted {
         Ok(Arc::new(MapArray::try_new(entries.clone(), offsets, columns, None, *sorted)?))
     }
 
+    fn result_size(&self) -> ResultSize {
+        if self.extreme().is_some() {
+            ResultSize::one_of(&self.codec.data_type)
+        } else {
+            ResultSize::AllValues
+        }
+    }
+
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        for (group, bytes) in groups.iter().zip(bytes) {
+            *bytes += match self.extreme() {
+                Some(extreme) => extreme(self, *group).map_or(0, <[u8]>::len),
+                None => self.present(*group).map(|(value, _)| value.len()).sum(),
+            };
+        }
+    }
+
     fn state_types(&self) -> Vec<ArrowType> {
         vec![list_type(&self.codec.data_type), list_type(&ArrowType::Int64)]
     }
@@ -305,14 +322,16 @@ impl Accumulator for Counted {
         };
         let values = &args[0];
         let rows = self.prepare(groups, values)?;
-        let mut results = Vec::with_capacity(groups.len());
+        let (mut results, mut growth) = (Vec::with_capacity(groups.len()), GrowthGuard::default());
         for (row, group) in groups.iter().enumerate() {
             let step = steps.map_or(1, |steps| steps[row]);
             if step != 0 && values.is_valid(row) {
                 self.step(*group, rows.row(row).data(), i64::from(step));
                 self.refill(*group)?;
             }
-            results.push(extreme(self, *group).map(Box::<[u8]>::from));
+            let result = extreme(self, *group);
+            growth.add(result.map_or(0, <[u8]>::len))?;
+            results.push(result.map(Box::<[u8]>::from));
         }
         self.codec.decode(results.iter().map(Option::as_deref))
     }

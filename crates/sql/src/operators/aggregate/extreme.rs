@@ -14,7 +14,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::RowCodec;
-use super::{Accumulator, BOXED};
+use super::{Accumulator, BOXED, ResultSize};
 
 /// The accumulator of MIN, or MAX (`greatest`), over a column of type `argument`.
 pub(super) fn extreme(argument: &ArrowType, greatest: bool) -> OperatorResult<Box<dyn Accumulator>> {
@@ -211,6 +211,16 @@ impl Accumulator for ExtremeRows {
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
         self.codec.decode(groups.iter().map(|group| self.values[*group as usize].as_deref()))
+    }
+
+    fn result_size(&self) -> ResultSize {
+        ResultSize::one_of(&self.codec.data_type)
+    }
+
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        for (group, bytes) in groups.iter().zip(bytes) {
+            *bytes += self.values[*group as usize].as_deref().map_or(0, <[u8]>::len);
+        }
     }
 
     fn state_types(&self) -> Vec<ArrowType> {

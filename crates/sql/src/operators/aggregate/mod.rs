@@ -4,6 +4,7 @@
 //! - [`sum`], [`extreme`], [`ordered`], [`counted`], [`variance`], [`percentile`], [`bitmap`]: what computes them; [`of_user`]: those of users
 //! - [`distinct`]: the values that DISTINCT has seen, before any of them; [`owned`]: those of a group; [`wide`]: those on disk
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows that a call takes
+//! - [`result_size`]: how large their results are
 //! - [`layout`]: their state in a checkpoint, also of one that had other calls
 //!
 //! Invariant: the state of a group is rows of Arrow columns ([`Accumulator::state`]), and merging those into an empty
@@ -19,6 +20,7 @@ mod of_user;
 mod ordered;
 mod owned;
 mod percentile;
+mod result_size;
 mod rows;
 mod selection;
 mod sum;
@@ -35,18 +37,23 @@ use arrow::compute::{concat, take, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::{Room, Wide};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
 
 use self::distinct::Values;
 pub(crate) use self::layout::{Batches, Layout};
+use self::result_size::{GrowthGuard, ResultSize};
 pub(crate) use self::selection::Places;
 use self::selection::{Selection, different};
 use super::row_kind::{DELETE, UPDATE_BEFORE};
 use super::spec::{AggregateCall, AggregateFunction};
+use crate::batch_size::array_bytes;
 
 /// What a value takes on the heap beside its bytes, and an entry of a tree: about what the allocator and half-full nodes add.
 const BOXED: usize = 16;
 const ENTRY: usize = 48;
+
+/// The subject of the error when memory for results cannot be reserved.
+const RESULTS: &str = "the result of an aggregate function";
 
 /// The state of one aggregate call for all groups of a [`super::keys::GroupTable`].
 pub(crate) trait Accumulator: Send {
@@ -82,6 +89,16 @@ pub(crate) trait Accumulator: Send {
     /// The results of some groups.
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef>;
 
+    /// How large a result can get.
+    fn result_size(&self) -> ResultSize {
+        ResultSize::Fixed
+    }
+
+    /// Adds the approximate size of the result of `groups[i]` to `bytes[i]`, unless it is fixed.
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        let _ = (groups, bytes);
+    }
+
     /// Types of the columns of [`Accumulator::state`].
     fn state_types(&self) -> Vec<ArrowType>;
 
@@ -111,7 +128,9 @@ fn row_by_row<A: Accumulator + ?Sized>(
     steps: Option<&[i8]>,
 ) -> OperatorResult<ArrayRef> {
     let mut results = Vec::with_capacity(groups.len());
+    let mut growth = GrowthGuard::default();
     for row in 0..groups.len() {
+        interrupt::check()?;
         let group = &groups[row..=row];
         let one = || args.iter().map(|arg| arg.slice(row, 1)).collect::<Vec<_>>();
         match steps.map_or(1, |steps| steps[row]) {
@@ -119,7 +138,9 @@ fn row_by_row<A: Accumulator + ?Sized>(
             1 => accumulator.update(group, &one())?,
             _ => accumulator.retract(group, &one())?,
         }
-        results.push(accumulator.evaluate(group)?);
+        let result = accumulator.evaluate(group)?;
+        growth.add(array_bytes(&result))?;
+        results.push(result);
     }
     if results.is_empty() {
         return accumulator.evaluate(&[]);
@@ -258,6 +279,8 @@ impl Aggregates {
         batch: &RecordBatch,
         retract: bool,
     ) -> OperatorResult<()> {
+        // Windows and OVER frames can aggregate the same rows many times without emitting.
+        interrupt::check()?;
         self.grow(capacity);
         let selections = self.select(groups, batch, None);
         self.take_in(&selections, batch)?;
@@ -407,6 +430,7 @@ impl Aggregates {
         groups: &[u32],
         state: &[ArrayRef],
     ) -> OperatorResult<()> {
+        interrupt::check()?;
         self.grow(capacity);
         let mut at = 0;
         for call in &mut self.calls {

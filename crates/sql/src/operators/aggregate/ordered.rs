@@ -11,7 +11,8 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::rows::{RowCodec, list, list_or_null, list_type, unlist};
-use super::{Accumulator, BOXED};
+use super::{Accumulator, BOXED, RESULTS, ResultSize};
+use crate::batch_size;
 
 /// What is made of the values in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +96,16 @@ impl Accumulator for Kept {
         self.codec.decode(groups.iter().map(|group| self.values[*group as usize].as_deref()))
     }
 
+    fn result_size(&self) -> ResultSize {
+        ResultSize::one_of(&self.codec.data_type)
+    }
+
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        for (group, bytes) in groups.iter().zip(bytes) {
+            *bytes += self.values[*group as usize].as_deref().map_or(0, <[u8]>::len);
+        }
+    }
+
     fn state_types(&self) -> Vec<ArrowType> {
         vec![self.codec.data_type.clone()]
     }
@@ -126,6 +137,17 @@ impl Ordered {
 
     fn counts(&self, values: &ArrayRef, row: usize) -> bool {
         matches!(self.pick, Pick::Only | Pick::All) || values.is_valid(row)
+    }
+
+    /// The result of a group, unless the result is made of all values.
+    fn picked(&self, group: u32) -> Option<&[u8]> {
+        let held = &self.groups[group as usize];
+        if self.pick == Pick::Last { held.back() } else { held.front() }.map(AsRef::as_ref)
+    }
+
+    /// The approximate size of all values of a group with separators between them.
+    fn joined_bytes(&self, group: u32) -> usize {
+        self.groups[group as usize].iter().map(|value| value.len() + self.separator.len()).sum()
     }
 
     fn learn_separator(&mut self, args: &[ArrayRef]) {
@@ -192,13 +214,11 @@ impl Accumulator for Ordered {
     }
 
     fn evaluate(&self, groups: &[u32]) -> OperatorResult<ArrayRef> {
-        if matches!(self.pick, Pick::First | Pick::Last | Pick::Only) {
-            let picked = |group: &u32| {
-                let held = &self.groups[*group as usize];
-                if self.pick == Pick::Last { held.back() } else { held.front() }.map(AsRef::as_ref)
-            };
-            return self.codec.decode(groups.iter().map(picked));
+        if self.result_size() != ResultSize::AllValues {
+            return self.codec.decode(groups.iter().map(|group| self.picked(*group)));
         }
+        let bytes = groups.iter().map(|group| self.joined_bytes(*group)).sum();
+        let _reservation = batch_size::reserve(bytes, RESULTS)?;
         let values = self.codec.decode(
             groups.iter().flat_map(|group| &self.groups[*group as usize]).map(|value| Some(value.as_ref())),
         )?;
@@ -221,6 +241,21 @@ impl Accumulator for Ordered {
         Ok(Arc::new(joined.collect::<OperatorResult<StringArray>>()?))
     }
 
+    fn result_size(&self) -> ResultSize {
+        match self.pick {
+            Pick::First | Pick::Last | Pick::Only => ResultSize::one_of(&self.codec.data_type),
+            Pick::Joined | Pick::All | Pick::JsonArray | Pick::JsonObject => ResultSize::AllValues,
+        }
+    }
+
+    fn add_result_bytes(&self, groups: &[u32], bytes: &mut [usize]) {
+        let has_all = self.result_size() == ResultSize::AllValues;
+        for (group, bytes) in groups.iter().zip(bytes) {
+            *bytes +=
+                if has_all { self.joined_bytes(*group) } else { self.picked(*group).map_or(0, <[u8]>::len) };
+        }
+    }
+
     fn state_types(&self) -> Vec<ArrowType> {
         // The separator is a literal of the plan, but partial results and restored groups may be asked for before a
         // row brings it.
@@ -231,6 +266,7 @@ impl Accumulator for Ordered {
         let values = groups.iter().flat_map(|group| &self.groups[*group as usize]);
         let values = self.codec.decode(values.map(|value| Some(value.as_ref())))?;
         let lists = list(values, groups.iter().map(|group| self.groups[*group as usize].len()))?;
+        let _reservation = batch_size::reserve(groups.len() * self.separator.len(), RESULTS)?;
         let separators = StringArray::from_iter_values(groups.iter().map(|_| &self.separator));
         Ok(vec![lists, Arc::new(separators)])
     }

@@ -8,6 +8,9 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use arrow::row::{RowConverter, Rows, SortField};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::RESULTS;
+use crate::batch_size;
+
 /// Encodes and decodes values of one type.
 #[derive(Debug)]
 pub(super) struct RowCodec {
@@ -37,6 +40,7 @@ impl RowCodec {
         if rows.is_empty() {
             return Ok(new_empty_array(&self.data_type));
         }
+        let _reservation = batch_size::reserve(rows.iter().map(|row| row.data().len()).sum(), RESULTS)?;
         let columns = self.converter.convert_rows(rows)?;
         columns.into_iter().next().ok_or_else(|| OperatorError::fatal("a value decoded to no column"))
     }

@@ -18,9 +18,10 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
-use super::output::{Joined, OUTPUT_ROWS, any_null, key_types, no_keys, take_rows};
+use super::output::{Joined, OUTPUT_ROWS, any_null, key_types, no_keys, pair_ranges, take_rows};
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::{fingerprint, millis};
+use crate::batch_size;
 use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::operators::spec::{IntervalJoinSpec, JoinKind};
@@ -138,25 +139,26 @@ impl Intervals {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let (rows, slots) = pairs;
-        if rows.is_empty() {
-            return Ok(());
-        }
         if self.joined.has_condition() {
-            let (left, right) = self.both(input, batch, rows, slots)?;
-            let accepted = self.joined.accepted(left, right, rows.len())?;
-            let mut keep = accepted.iter().map(|a| a == Some(true));
-            rows.retain(|_| keep.next() == Some(true));
-            let mut keep = accepted.iter().map(|a| a == Some(true));
-            slots.retain(|_| keep.next() == Some(true));
-        }
-        if !rows.is_empty() {
-            let (left, right) = self.both(input, batch, rows, slots)?;
-            out.emit(self.joined.batch(left, right, rows.len(), None)?)?;
-            let other = &mut self.sides[1 - input];
-            for (row, slot) in rows.iter().zip(slots.iter()) {
-                matched[*row as usize] = true;
-                other.state[*slot as usize].matched = true;
+            let mut accepted = Vec::with_capacity(rows.len());
+            for range in pair_ranges((batch, rows), (&self.sides[1 - input].rows, slots)) {
+                let (left, right) = self.both(input, batch, &rows[range.clone()], &slots[range.clone()])?;
+                let mask = self.joined.accepted(left, right, range.len())?;
+                accepted.extend(mask.iter().map(|a| a == Some(true)));
             }
+            for indices in [&mut *rows, &mut *slots] {
+                let mut keep = accepted.iter();
+                indices.retain(|_| keep.next() == Some(&true));
+            }
+        }
+        for range in pair_ranges((batch, rows), (&self.sides[1 - input].rows, slots)) {
+            let (left, right) = self.both(input, batch, &rows[range.clone()], &slots[range.clone()])?;
+            out.emit(self.joined.batch(left, right, range.len(), None)?)?;
+        }
+        let other = &mut self.sides[1 - input];
+        for (row, slot) in rows.iter().zip(slots.iter()) {
+            matched[*row as usize] = true;
+            other.state[*slot as usize].matched = true;
         }
         rows.clear();
         slots.clear();
@@ -216,9 +218,10 @@ impl Intervals {
             if side.outer {
                 let unmatched = expired.iter().copied().filter(|slot| !side.state[*slot as usize].matched);
                 let unmatched = unmatched.collect::<Vec<_>>();
-                if !unmatched.is_empty() {
-                    let own = side.rows.gather(&unmatched)?;
-                    self.pad(input, own, unmatched.len(), out)?;
+                let store = &self.sides[input].rows;
+                let bytes = |at: usize| store.row_bytes(unmatched[at]);
+                for range in batch_size::ranges(unmatched.len(), store.widest_row(), bytes) {
+                    self.pad(input, store.gather(&unmatched[range.clone()])?, range.len(), out)?;
                 }
             }
             used.touch(input, &keys);

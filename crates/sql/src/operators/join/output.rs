@@ -1,15 +1,20 @@
 //! What joins emit: the columns of both sides next to each other, in batches of bounded size.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, BooleanArray, Int8Array, RecordBatch, RecordBatchOptions, UInt32Array};
-use arrow::compute::take;
+use arrow::array::{
+    Array, ArrayRef, BooleanArray, BooleanBuilder, Int8Array, RecordBatch, RecordBatchOptions,
+};
 use arrow::datatypes::{DataType as ArrowType, Schema, SchemaRef};
 use streamkeeper_connectors::schema::{Field, to_arrow_schema};
-use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::{OperatorResult, interrupt};
 
-use super::row_store::NO_ROW;
+use super::row_store::{NO_ROW, RowStore};
+use crate::batch_size::{self, row_bytes, widest_row};
 use crate::expr::ExprRef;
+use crate::expr::budget::Slicer;
+pub(crate) use crate::gather::take_rows;
 use crate::operators::calc::{Selection, changelog_schema, select};
 use crate::operators::keys::GroupTable;
 use crate::operators::spec::JoinSpec;
@@ -23,6 +28,7 @@ pub(crate) struct Joined {
     schema: SchemaRef,
     pairs: SchemaRef,
     condition: Option<ExprRef>,
+    slicer: Slicer,
 }
 
 impl Joined {
@@ -34,6 +40,7 @@ impl Joined {
             schema: changelog_schema(&spec.output, changelog),
             pairs: Arc::new(Schema::new(fields)),
             condition: spec.condition.clone(),
+            slicer: Slicer::default(),
         }
     }
 
@@ -41,24 +48,32 @@ impl Joined {
         self.condition.is_some()
     }
 
-    /// Which of `rows` pairs the condition accepts.
+    /// Which of `rows` pairs the condition accepts. Every join calls this, so it checks for cancellation: a
+    /// join whose condition rejects all pairs emits nothing.
     pub(crate) fn accepted(
         &self,
         left: Vec<ArrayRef>,
         right: Vec<ArrayRef>,
         rows: usize,
     ) -> OperatorResult<BooleanArray> {
+        interrupt::check()?;
         let Some(condition) = &self.condition else {
             return Ok(BooleanArray::from(vec![true; rows]));
         };
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         let columns = left.into_iter().chain(right).collect();
         let pairs = RecordBatch::try_new_with_options(Arc::clone(&self.pairs), columns, &options)?;
-        Ok(match select(condition, &pairs)? {
-            Selection::All => BooleanArray::from(vec![true; rows]),
-            Selection::None => BooleanArray::from(vec![false; rows]),
-            Selection::Some(mask) => mask,
-        })
+        let mut accepted = BooleanBuilder::with_capacity(rows);
+        let append = |slice: &RecordBatch, selection| {
+            match selection {
+                Selection::All => accepted.append_n(slice.num_rows(), true),
+                Selection::None => accepted.append_n(slice.num_rows(), false),
+                Selection::Some(mask) => accepted.append_array(&mask),
+            }
+            Ok(())
+        };
+        self.slicer.for_each(&pairs, |slice| select(condition, slice), append)?;
+        Ok(accepted.finish())
     }
 
     /// An output batch. `right` is empty for semi and anti joins.
@@ -138,18 +153,14 @@ impl Candidates {
     }
 }
 
-/// Rows of `columns`; [`NO_ROW`] gives NULLs.
-pub(crate) fn take_rows(columns: &[ArrayRef], rows: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
-    let in_order = rows.iter().zip(0u32..).all(|(row, index)| *row == index);
-    if in_order && columns.first().is_none_or(|c| c.len() == rows.len()) {
-        return Ok(columns.to_vec());
-    }
-    let indices = if rows.contains(&NO_ROW) {
-        rows.iter().map(|row| (*row != NO_ROW).then_some(*row)).collect::<UInt32Array>()
-    } else {
-        UInt32Array::from(rows.to_vec())
-    };
-    columns.iter().map(|c| Ok(take(c.as_ref(), &indices, None)?)).collect()
+/// Divides pairs of a row of `batch` and a slot of `store` into the ranges of output batches.
+pub(super) fn pair_ranges(
+    (batch, rows): (&RecordBatch, &[u32]),
+    (store, slots): (&RowStore, &[u32]),
+) -> Vec<Range<usize>> {
+    let widest = widest_row(batch.columns()).saturating_add(store.widest_row());
+    let bytes = |pair: usize| row_bytes(batch.columns(), rows[pair] as usize) + store.row_bytes(slots[pair]);
+    batch_size::ranges(rows.len(), widest, bytes).collect()
 }
 
 /// The types of the columns of `fields` at `keys`.

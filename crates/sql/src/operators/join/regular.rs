@@ -7,12 +7,12 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::Int8Type;
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::read_ahead::from_here;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::{Room, is_good_part};
 use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::{OperatorResult, interrupt};
 
 use super::held::Held;
 use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
@@ -159,6 +159,7 @@ impl Sides {
         rules.emit(changes, other, pending, out)?;
         let mut count = 0;
         self.wide[1 - input].each_part(other, change.key, |other, slots| {
+            interrupt::check()?;
             let mut partners = Partners { ends: vec![slots.len()], slots };
             rules.keep_accepted(changes, other, row, &mut partners)?;
             count += partners.slots.len();
@@ -306,6 +307,8 @@ impl ByKey for Sides {
         let mut pending = Pending::default();
         let mut row = 0;
         while row < changes.keys.len() {
+            // A semi or anti join can visit many partners without emitting.
+            interrupt::check()?;
             let partners = self.partners(input, &changes, row)?;
             if partners.ends.is_empty() {
                 self.join_wide(&changes, row, &mut pending, out)?;

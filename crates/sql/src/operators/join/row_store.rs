@@ -3,19 +3,22 @@
 //! Invariant: a slot names one live row until it is removed, wherever the row's batch moves: small batches are merged
 //! and batches with mostly dead rows are rewritten, each row at most a constant number of times.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array, RecordBatch, UInt32Array, new_null_array};
-use arrow::compute::{interleave, interleave_record_batch, take, take_record_batch};
+use arrow::compute::{interleave, interleave_record_batch, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int32Type, Schema, SchemaRef};
 use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
+use streamkeeper_dataflow::spill::reservation::Reservation;
 use streamkeeper_dataflow::store::Picked;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-/// Stands for a row of NULLs.
-pub(crate) const NO_ROW: u32 = u32::MAX;
+use crate::batch_size::{self, MAX_BATCH_BYTES, row_bytes, widest_row};
+pub(crate) use crate::gather::NO_ROW;
+use crate::gather::{WIDE_ROWS, take};
 
 /// Batches with fewer rows and fewer bytes are merged. That takes their memory once more, so few wide rows stay where they are.
 const SMALL_ROWS: usize = 4096;
@@ -59,6 +62,8 @@ pub(crate) struct RowStore {
     live: usize,
     /// Of all chunks.
     bytes: usize,
+    /// An upper bound of the bytes of every row that was ever added.
+    widest: usize,
 }
 
 /// What a checkpoint keeps of a chunk.
@@ -84,6 +89,7 @@ impl RowStore {
             rows: 0,
             live: 0,
             bytes: 0,
+            widest: 0,
         }
     }
 
@@ -103,6 +109,31 @@ impl RowStore {
         self.live
     }
 
+    /// An upper bound of [`RowStore::row_bytes`].
+    pub(crate) fn widest_row(&self) -> usize {
+        self.widest
+    }
+
+    /// The bytes of a copy of the row in a slot; 0 for [`NO_ROW`].
+    pub(crate) fn row_bytes(&self, slot: u32) -> usize {
+        self.columns_bytes(0..self.nulls.len(), slot)
+    }
+
+    fn columns_bytes(&self, columns: Range<usize>, slot: u32) -> usize {
+        let Some((chunk, row)) = self.places.get(slot as usize) else { return 0 };
+        let chunk = self.chunks[*chunk as usize].as_ref().expect("a live row's chunk is kept");
+        row_bytes(&chunk.batch.columns()[columns], *row as usize)
+    }
+
+    /// Reserves memory for a copy of some columns of the rows in `slots`, if that can be large.
+    fn reserve(&self, columns: Range<usize>, slots: &[u32]) -> OperatorResult<Option<Reservation>> {
+        if self.widest.saturating_mul(slots.len()) <= 2 * MAX_BATCH_BYTES {
+            return Ok(None);
+        }
+        let bytes = slots.iter().map(|slot| self.columns_bytes(columns.clone(), *slot)).sum();
+        batch_size::reserve(bytes, WIDE_ROWS).map(Some)
+    }
+
     /// Keeps all rows of `batch`; the answer is their slots.
     pub(crate) fn add(&mut self, batch: RecordBatch) -> OperatorResult<Vec<u32>> {
         self.tidy()?;
@@ -120,6 +151,7 @@ impl RowStore {
             }));
         }
         self.live += rows;
+        self.widest = self.widest.max(widest_row(batch.columns()));
         self.put(batch, slots.clone());
         Ok(slots)
     }
@@ -217,12 +249,13 @@ impl RowStore {
 
     /// The rows in these slots, column by column; [`NO_ROW`] gives NULLs.
     pub(crate) fn gather(&self, slots: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+        let _reservation = self.reserve(0..self.nulls.len(), slots)?;
         let (sources, places) = self.locate(slots);
         if let [only] = sources.as_slice()
             && places.iter().all(|(source, _)| *source == 1)
         {
             let rows = UInt32Array::from_iter_values(places.iter().map(|(_, row)| *row as u32));
-            return only.columns().iter().map(|c| Ok(take(c.as_ref(), &rows, None)?)).collect();
+            return only.columns().iter().map(|c| Ok(take(c, &rows)?)).collect();
         }
         (0..self.nulls.len()).map(|column| self.pick(column, &sources, &places)).collect()
     }
@@ -243,6 +276,7 @@ impl RowStore {
 
     /// One column of the rows in these slots.
     pub(crate) fn column(&self, column: usize, slots: &[u32]) -> OperatorResult<ArrayRef> {
+        let _reservation = self.reserve(column..column + 1, slots)?;
         let (sources, places) = self.locate(slots);
         self.pick(column, &sources, &places)
     }

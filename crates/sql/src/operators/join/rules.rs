@@ -9,7 +9,7 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::held::Held;
-use super::output::{Joined, OUTPUT_ROWS, take_rows};
+use super::output::{Joined, pair_ranges, take_rows};
 use super::row_store::NO_ROW;
 use crate::operators::keys::NO_GROUP;
 use crate::operators::row_kind::{DELETE, INSERT, UPDATE_BEFORE};
@@ -104,7 +104,8 @@ impl Rules {
             rows.resize(*end, row);
         }
         let mut accepted = Vec::with_capacity(rows.len());
-        for (rows, slots) in rows.chunks(OUTPUT_ROWS).zip(partners.slots.chunks(OUTPUT_ROWS)) {
+        for range in pair_ranges((&changes.rows, &rows), (&other.rows, &partners.slots)) {
+            let (rows, slots) = (&rows[range.clone()], &partners.slots[range]);
             let own = take_rows(changes.rows.columns(), rows)?;
             let others = other.rows.gather(slots)?;
             let (left, right) = if changes.input == 0 { (own, others) } else { (others, own) };
@@ -212,9 +213,9 @@ impl Rules {
             ));
         }
         let (input, left_only) = (changes.input, self.is_left_only());
-        let chunks = pending.kinds.chunks(OUTPUT_ROWS);
-        let places = pending.own.chunks(OUTPUT_ROWS).zip(pending.other.chunks(OUTPUT_ROWS));
-        for (kinds, (own, others)) in chunks.zip(places) {
+        for range in pair_ranges((&changes.rows, &pending.own), (&other.rows, &pending.other)) {
+            let kinds = &pending.kinds[range.clone()];
+            let (own, others) = (&pending.own[range.clone()], &pending.other[range]);
             let (mut left, mut right) = (Vec::new(), Vec::new());
             let (own_columns, other_columns) =
                 if input == 0 { (&mut left, &mut right) } else { (&mut right, &mut left) };

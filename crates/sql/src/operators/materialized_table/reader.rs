@@ -5,8 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
-use arrow::compute::take_record_batch;
+use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
 use streamkeeper_connectors::lookup::{AskedTable, Cache, LookupSource, LookupTable};
 use streamkeeper_connectors::schema::{Field, to_arrow_schema};
@@ -19,6 +18,8 @@ use streamkeeper_dataflow::queryable::{
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::{BATCH_ROWS, Shape};
+use crate::batch_size::{self, row_bytes, widest_row};
+use crate::gather::take_rows;
 use crate::operators::keys::{GroupTable, hash_columns};
 
 /// How long a reader waits for a table whose job is being started, restored or moved.
@@ -227,14 +228,16 @@ pub(super) fn repeated(
     }
     let mut rows =
         (0u32..).zip(counts).flat_map(|(row, count)| std::iter::repeat_n(row, *count as usize)).peekable();
+    let widest = widest_row(counted.columns());
     while rows.peek().is_some() {
-        // With the counts, since rows without columns have no number.
-        let taken = take_record_batch(
-            counted,
-            &UInt32Array::from(rows.by_ref().take(BATCH_ROWS).collect::<Vec<_>>()),
-        )?;
-        if !each(taken.project(&columns)?) {
-            return Ok(false);
+        let rows: Vec<u32> = rows.by_ref().take(BATCH_ROWS).collect();
+        let bytes = |at: usize| row_bytes(counted.columns(), rows[at] as usize);
+        for range in batch_size::ranges(rows.len(), widest, bytes) {
+            // With the counts, since rows without columns have no number.
+            let taken = RecordBatch::try_new(counted.schema(), take_rows(counted.columns(), &rows[range])?)?;
+            if !each(taken.project(&columns)?) {
+                return Ok(false);
+            }
         }
     }
     Ok(true)

@@ -6,6 +6,7 @@ mod filter;
 
 use self::filter::{Operand, Test};
 use super::json_text::Json;
+use crate::expr::budget;
 use crate::expr::cast_text::double_text;
 
 /// How deep filters and paths in each other may nest.
@@ -86,7 +87,7 @@ impl Path {
 impl Steps {
     /// What they lead to from `json`, a part of `root`.
     pub(super) fn find(&self, json: &Json, root: &Json, lax: bool) -> Result<Json, Nowhere> {
-        let mut walk = Walk { root, lax, found: Vec::new() };
+        let mut walk = Walk { root, lax, found: Vec::new(), bytes: 0 };
         // A function behind `..` is of all that is found, not of each.
         if let [Step::Below, between @ .., Step::Function(function, _)] = self.0.as_slice() {
             walk.below(between, json)?;
@@ -111,18 +112,31 @@ struct Walk<'a> {
     root: &'a Json,
     lax: bool,
     found: Vec<Json>,
+    /// The size of `found`. A path can select the same value many times.
+    bytes: usize,
 }
 
 impl Walk<'_> {
+    /// Asks the budget for a copy of `value`.
+    fn charge(&mut self, value: &Json) -> Result<(), Nowhere> {
+        self.bytes += value.bytes();
+        budget::allow(self.bytes).ok_or(Nowhere)
+    }
+
     /// Takes the steps from `value`. `definite`: no step before could lead to several values, so that a missing one is an error.
     fn step(&mut self, steps: &[Step], value: &Json, definite: bool) -> Result<(), Nowhere> {
         let Some((step, rest)) = steps.split_first() else {
             if self.found.len() >= MAX_FOUND {
                 return Err(Nowhere);
             }
+            self.charge(value)?;
             self.found.push(value.clone());
             return Ok(());
         };
+        if !definite {
+            // Nested scans take exponential time.
+            budget::poll(budget::BYTES_PER_STEP).ok_or(Nowhere)?;
+        }
         let missing = if definite && !self.lax { Err(Nowhere) } else { Ok(()) };
         match (step, value) {
             (Step::Fields(names), Json::Object(fields)) => {
@@ -135,6 +149,7 @@ impl Walk<'_> {
                         None => missing,
                     },
                     names if rest.is_empty() => {
+                        names.iter().filter_map(field).try_for_each(|(_, value)| self.charge(value))?;
                         self.found.push(Json::Object(names.iter().filter_map(field).cloned().collect()));
                         Ok(())
                     }

@@ -8,6 +8,7 @@ use arrow::datatypes::Int32Type;
 
 use super::{byte_at, texts};
 use crate::expr::EvalError;
+use crate::expr::budget;
 use crate::expr::eval::Args;
 
 /// The position of `part` in `text[from..]`, where `from` is a byte, or 0.
@@ -64,17 +65,15 @@ fn appearance(text: &str, part: &str, start: i32, which: i32) -> i32 {
         return 1;
     }
     let length = text.chars().count();
-    let mut starts = text.char_indices().enumerate().map(|(n, (at, _))| (n, at));
-    let hit = |&(_, at): &(usize, usize)| text[at..].starts_with(part);
+    // After a cancellation every position is a hit, which ends the search.
+    let hit = |&(_, at): &(usize, usize)| budget::poll(part.len()).is_none() || text[at..].starts_with(part);
     let distance = start.unsigned_abs() as usize;
     let skipped = (which - 1) as usize;
+    let starts = text.char_indices().map(|(at, _)| at);
     let found = if start > 0 {
-        starts.skip(distance - 1).filter(hit).nth(skipped)
+        starts.enumerate().skip(distance - 1).filter(hit).nth(skipped)
     } else {
-        let last = length.checked_sub(distance);
-        let mut back: Vec<_> = starts.by_ref().filter(|(n, _)| last.is_some_and(|last| *n <= last)).collect();
-        back.reverse();
-        back.into_iter().filter(hit).nth(skipped)
+        (0..length).rev().zip(starts.rev()).skip(distance - 1).filter(hit).nth(skipped)
     };
     found.map_or(0, |(n, _)| n as i32 + 1)
 }

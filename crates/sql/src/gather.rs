@@ -1,0 +1,69 @@
+//! Copying rows by their indices, which may repeat, so that the result can be far larger than the source.
+
+use arrow::array::{Array, ArrayRef, UInt32Array, new_null_array};
+use arrow::compute::interleave;
+use arrow::error::ArrowError;
+use streamkeeper_dataflow::OperatorResult;
+
+use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, selected_bytes};
+
+/// The index that stands for a row of NULLs.
+pub(crate) const NO_ROW: u32 = u32::MAX;
+
+/// The subject of the error when memory for gathered rows cannot be reserved.
+pub(crate) const WIDE_ROWS: &str = "a batch of wide rows";
+
+/// Copies `rows` of `columns`, after reserving the memory; [`NO_ROW`] gives NULLs.
+pub(crate) fn take_rows(columns: &[ArrayRef], rows: &[u32]) -> OperatorResult<Vec<ArrayRef>> {
+    let in_order = rows.iter().zip(0u32..).all(|(row, index)| *row == index);
+    if in_order && columns.first().is_none_or(|c| c.len() == rows.len()) {
+        return Ok(columns.to_vec());
+    }
+    let bytes = columns.iter().map(|column| selected_bytes(column.as_ref(), rows)).sum();
+    let _reservation = batch_size::reserve(bytes, WIDE_ROWS)?;
+    let indices = if rows.contains(&NO_ROW) {
+        rows.iter().map(|row| (*row != NO_ROW).then_some(*row)).collect::<UInt32Array>()
+    } else {
+        UInt32Array::from(rows.to_vec())
+    };
+    columns.iter().map(|column| Ok(take(column, &indices)?)).collect()
+}
+
+/// Arrow's `take`, except that it allocates no more than the result needs. For lists and maps Arrow allocates
+/// the average value once per index, which is gigabytes when one huge value stands beside a repeated one.
+pub(crate) fn take(array: &ArrayRef, indices: &UInt32Array) -> Result<ArrayRef, ArrowError> {
+    let estimate = || (array_bytes(array) / array.len().max(1)).saturating_mul(indices.len());
+    if !array.data_type().is_nested() || estimate() <= 2 * MAX_BATCH_BYTES {
+        return arrow::compute::take(array.as_ref(), indices, None);
+    }
+    let null = new_null_array(array.data_type(), 1);
+    let places: Vec<_> = indices.iter().map(|row| row.map_or((1, 0), |row| (0, row as usize))).collect();
+    interleave(&[array.as_ref(), null.as_ref()], &places)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{AsArray, ListArray, StringArray};
+    use arrow::datatypes::Int64Type;
+
+    use super::*;
+
+    #[test]
+    fn a_huge_list_beside_a_repeated_row_costs_nothing() {
+        let lists = [Some(vec![Some(0); 200_000]), Some(vec![Some(7)])];
+        let lists: ArrayRef = Arc::new(ListArray::from_iter_primitive::<Int64Type, _, _>(lists));
+        let rows = [vec![1; 999], vec![NO_ROW]].concat();
+        let taken = take_rows(&[lists], &rows).unwrap().remove(0);
+        assert_eq!(taken.as_list::<i32>().values().as_primitive::<Int64Type>().values()[..], [7; 999]);
+        assert!(taken.is_null(999) && taken.get_buffer_memory_size() < 100_000);
+    }
+
+    #[test]
+    fn rows_that_fit_no_batch_are_rejected_before_they_are_copied() {
+        let text: ArrayRef = Arc::new(StringArray::from(vec!["x".repeat(1 << 20)]));
+        let error = take_rows(&[text], &[0; 8192]).unwrap_err();
+        assert!(error.to_string().contains("needs 8192 MiB, which exceeds the limit"), "{error}");
+    }
+}

@@ -1,0 +1,92 @@
+//! Estimates of the size of aggregate results, by which an operator bounds its output batches in bytes.
+
+use arrow::array::RecordBatch;
+use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_dataflow::OperatorResult;
+
+use super::selection::different;
+use super::{Aggregates, RESULTS};
+use crate::batch_size::{self, MAX_BATCH_BYTES, is_variable, row_bytes, widest_row};
+
+/// How the size of an aggregate's result depends on the rows of its group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ResultSize {
+    /// It is small whatever the rows are, as for SUM.
+    Fixed,
+    /// It is one of the values, as for MAX of strings.
+    OneValue,
+    /// It contains all values, as for LISTAGG.
+    AllValues,
+}
+
+impl ResultSize {
+    /// The size of a result that is one value of this type.
+    pub(super) fn one_of(data_type: &ArrowType) -> Self {
+        if is_variable(data_type) { Self::OneValue } else { Self::Fixed }
+    }
+}
+
+/// Checks the memory for results that are collected row by row, whose total size is not known in advance.
+#[derive(Default)]
+pub(super) struct GrowthGuard {
+    bytes: usize,
+    checked: usize,
+}
+
+impl GrowthGuard {
+    /// Counts one more result. Fails when memory has no room for a copy of all results so far.
+    pub(super) fn add(&mut self, bytes: usize) -> OperatorResult<()> {
+        self.bytes += bytes;
+        if self.bytes > self.checked + MAX_BATCH_BYTES {
+            drop(batch_size::reserve(self.bytes, RESULTS)?);
+            self.checked = self.bytes;
+        }
+        Ok(())
+    }
+}
+
+impl Aggregates {
+    /// The bytes of the current results of each of `groups`.
+    pub(crate) fn result_bytes(&self, groups: &[u32]) -> Vec<usize> {
+        let mut bytes = vec![0; groups.len()];
+        let calls = self.calls.iter().filter(|call| call.accumulator.result_size() != ResultSize::Fixed);
+        calls.for_each(|call| call.accumulator.add_result_bytes(groups, &mut bytes));
+        bytes
+    }
+
+    /// For each row of `batch`, the bytes of its group's results once the row is added. `None`: all results
+    /// have a fixed size.
+    pub(crate) fn running_bytes(
+        &mut self,
+        capacity: usize,
+        groups: &[u32],
+        batch: &RecordBatch,
+    ) -> Option<Vec<usize>> {
+        if self.calls.iter().all(|call| call.accumulator.result_size() == ResultSize::Fixed) {
+            return None;
+        }
+        self.grow(capacity);
+        let mut bytes = vec![0; groups.len()];
+        for call in &self.calls {
+            let args: Vec<_> = call.args.iter().map(|arg| batch.column(*arg).clone()).collect();
+            match call.accumulator.result_size() {
+                ResultSize::Fixed => {}
+                ResultSize::OneValue => {
+                    call.accumulator.add_result_bytes(groups, &mut bytes);
+                    let widest = widest_row(&args);
+                    bytes.iter_mut().for_each(|bytes| *bytes = bytes.saturating_add(widest));
+                }
+                ResultSize::AllValues => {
+                    let (touched, positions) = different(groups, capacity);
+                    let mut held = vec![0; touched.len()];
+                    call.accumulator.add_result_bytes(&touched, &mut held);
+                    for (row, position) in positions.into_iter().enumerate() {
+                        held[position as usize] += row_bytes(&args, row);
+                        bytes[row] = bytes[row].saturating_add(held[position as usize]);
+                    }
+                }
+            }
+        }
+        Some(bytes)
+    }
+}
