@@ -4,6 +4,7 @@
 
 use std::ffi::{c_int, c_long};
 
+use streamkeeper_dataflow::spill::machine::number;
 use streamkeeper_dataflow::spill::memory::when_scarce;
 
 #[global_allocator]
@@ -26,6 +27,28 @@ unsafe extern "C" {
 pub(crate) fn follow_state() {
     // MIMALLOC_PURGE_DELAY may ask for less, or with -1 for never.
     when_scarce(|| mi_option_set(PURGE_DELAY, mi_option_get(PURGE_DELAY).min(SCARCE_DELAY_MS)));
+}
+
+/// Whether the process runs under `ulimit -v`.
+pub(crate) fn is_address_space_limited() -> bool {
+    std::fs::read_to_string("/proc/self/limits").is_ok_and(|limits| number(&limits, "Max address space") > 0)
+}
+
+/// Limits glibc's allocator to one arena. It serves only the C library here, but maps 64 MiB of address space
+/// for each of up to eight threads per core. Call this before threads are started.
+pub(crate) fn save_address_space() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        /// From malloc.h.
+        const M_ARENA_MAX: c_int = -8;
+
+        // SAFETY: this is the signature of malloc.h. The function validates its arguments and takes glibc's lock.
+        #[expect(unsafe_code, reason = "the standard library cannot configure the C allocator")]
+        unsafe extern "C" {
+            safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+        }
+        mallopt(M_ARENA_MAX, 1);
+    }
 }
 
 #[cfg(test)]

@@ -217,6 +217,9 @@ fn main() -> ExitCode {
         command,
         Command::Keeper(_) | Command::Standalone(_) | Command::Jobmanager(_) | Command::Taskmanager(_)
     );
+    if server && allocator::is_address_space_limited() {
+        allocator::save_address_space();
+    }
     start_logging(server);
     allow_many_files();
     allocator::follow_state();

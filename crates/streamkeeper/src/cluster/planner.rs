@@ -21,7 +21,7 @@ use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::error::ErrorKind;
 use streamkeeper_sql::parser::parse_script;
-use streamkeeper_sql::planning::bounded;
+use streamkeeper_sql::planning::{bounded, reserve_stack};
 use streamkeeper_sql::session::{
     Definition, ExternalChanges, Materializing, PlannedJob, Session, StatementResult,
 };
@@ -57,12 +57,19 @@ impl Valid {
 impl SqlPlanner {
     /// For a JobManager.
     pub(super) fn of_job_manager(defaults: Config) -> Self {
-        Self { defaults, leads: true, valid: Mutex::default() }
+        Self::new(defaults, true)
     }
 
     /// For a TaskManager: the configuration documents come with the orders.
     pub(super) fn of_task_manager(defaults: Config) -> Self {
-        Self { defaults, leads: false, valid: Mutex::default() }
+        Self::new(defaults, false)
+    }
+
+    fn new(defaults: Config, leads: bool) -> Self {
+        if crate::allocator::is_address_space_limited() {
+            reserve_stack();
+        }
+        Self { defaults, leads, valid: Mutex::default() }
     }
 
     /// All of a job's text is within one limit.

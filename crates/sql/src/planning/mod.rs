@@ -3,9 +3,13 @@
 //!
 //! Invariant: the limit counts steps, not bytes or seconds, so every process that plans a statement gives the same answer.
 
+mod spare_stack;
+
 use std::cell::Cell;
 use std::panic::resume_unwind;
+use std::sync::{Mutex, PoisonError};
 
+use self::spare_stack::SpareStack;
 use crate::error::{ErrorKind, SqlError};
 
 /// Only what is used of it takes memory. A level of the deepest trees takes some kilobytes in a debug build.
@@ -19,6 +23,14 @@ thread_local! {
     static LEFT: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
+static SPARE_STACK: SpareStack = SpareStack::new();
+
+/// Sets aside address space for one planner thread. For servers whose address space is limited.
+#[doc(hidden)]
+pub fn reserve_stack() {
+    SPARE_STACK.reserve(STACK_BYTES);
+}
+
 /// Unwinds the thread when there are no steps left: what copies trees gives no results that could be errors.
 struct TooLarge;
 
@@ -30,16 +42,21 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
     if LEFT.get().is_some() {
         return Ok(work());
     }
+    // A spawn that fails drops its closure, which therefore only borrows the work.
+    let work = Mutex::new(Some(work));
     let run = || {
         LEFT.set(Some(MAX_STEPS));
-        work()
+        let work = work.lock().unwrap_or_else(PoisonError::into_inner).take();
+        work.expect("only one thread is started")()
     };
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("planner".into()).stack_size(STACK_BYTES);
-        let thread = thread.spawn_scoped(scope, run).map_err(|e| {
+        let builder = || std::thread::Builder::new().name("planner".into()).stack_size(STACK_BYTES);
+        let thread = SPARE_STACK.spawn(|| builder().spawn_scoped(scope, run)).map_err(|e| {
             SqlError::new(ErrorKind::Configuration, format!("the system gives no thread to plan on: {e}"))
         })?;
-        match thread.join() {
+        let joined = thread.join();
+        SPARE_STACK.replenish();
+        match joined {
             Ok(done) => Ok(done),
             Err(panic) if panic.is::<TooLarge>() => Err(SqlError::new(
                 ErrorKind::Validation,

@@ -1,0 +1,78 @@
+//! Address space that is set aside for the planner's stack.
+//!
+//! The allocator never unmaps memory. Under `ulimit -v`, one large query can therefore leave too little address
+//! space for the planner's stack, and nothing could be planned again until the process restarts. A parked thread
+//! holds that space, and exits when a planner thread cannot be started otherwise. Its stack is never touched, so
+//! it takes no physical memory.
+
+use std::io;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::{Builder, JoinHandle};
+
+pub(super) struct SpareStack(Mutex<State>);
+
+struct State {
+    /// The size of the stack; `None` until it is reserved.
+    bytes: Option<usize>,
+    /// The thread exits when the sender is dropped.
+    holder: Option<(Sender<()>, JoinHandle<()>)>,
+}
+
+impl SpareStack {
+    pub(super) const fn new() -> Self {
+        Self(Mutex::new(State { bytes: None, holder: None }))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn reserve(&self, bytes: usize) {
+        self.state().bytes = Some(bytes);
+        self.replenish();
+    }
+
+    /// Sets the space aside again after it was used. If there is none now, a later call tries again.
+    pub(super) fn replenish(&self) {
+        let mut state = self.state();
+        if let (Some(bytes), None) = (state.bytes, &state.holder) {
+            let (release, released) = channel();
+            let hold = move || while released.recv().is_ok() {};
+            let thread = Builder::new().name("planner-spare".into()).stack_size(bytes).spawn(hold);
+            state.holder = thread.ok().map(|thread| (release, thread));
+        }
+    }
+
+    /// Calls `spawn`, and once more after releasing the spare stack if it fails.
+    pub(super) fn spawn<T>(&self, mut spawn: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        spawn().or_else(|error| {
+            let mut state = self.state();
+            let Some((release, thread)) = state.holder.take() else { return Err(error) };
+            drop(release);
+            // Joining unmaps the stack.
+            thread.join().map_err(|_| error)?;
+            spawn()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_spawn_is_retried_once_per_spare_stack() {
+        let spare = SpareStack::new();
+        let recovers = || {
+            let mut results = vec![Ok(()), Err(io::ErrorKind::WouldBlock.into())];
+            spare.spawn(|| results.pop().expect("at most two attempts")).is_ok()
+        };
+        spare.replenish();
+        assert!(!recovers(), "nothing was reserved");
+        spare.reserve(1 << 20);
+        assert_eq!([recovers(), recovers()], [true, false]);
+        spare.replenish();
+        assert!(recovers());
+    }
+}
