@@ -434,7 +434,7 @@ pub const CERTIFICATE: Rule = Rule {
 };
 
 /// All of them.
-pub const RULES: [Rule; 26] = [
+pub const RULES: [Rule; 28] = [
     JOB_FAILED,
     JOB_RESTARTS,
     NO_CHECKPOINT,

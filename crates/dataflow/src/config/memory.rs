@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::Config;
 use super::setting::{Kind, Setting, setting};
+use crate::spill::directory::prepare;
 use crate::spill::machine::part_of_machine;
 use crate::spill::memory::StateMemory;
 
@@ -89,8 +90,17 @@ pub fn state_memory(config: &Config, directory: Option<PathBuf>) -> StateMemory 
     let named = config
         .get(DIRECTORIES)
         .and_then(|all| all.split([',', ':', '|']).map(str::trim).find(|one| !one.is_empty()));
-    let directory = named.map(PathBuf::from).or(directory);
-    StateMemory::checked(limit, directory.unwrap_or_else(StateMemory::usual_directory))
+    let directory = named.map(PathBuf::from).or(directory).unwrap_or_else(StateMemory::usual_directory);
+    // The limit stays: state spills once the directory is repaired, and each failed attempt is reported by its job.
+    if let Err(error) = prepare(&directory)
+        && limit < usize::MAX
+    {
+        tracing::warn!(
+            "cannot write to the spill directory {}: {error}. State stays in memory until it is repaired; or set {DIRECTORIES} to another one",
+            directory.display()
+        );
+    }
+    StateMemory::new(limit, directory)
 }
 
 #[cfg(test)]
@@ -122,7 +132,7 @@ mod tests {
         let of_size = memory(&[(SIZE, "64 mb"), (DIRECTORIES, &named)]);
         assert_eq!((of_size.limit(), of_size.directory()), (64 << 20, home.path().join("made").as_path()));
         assert_eq!(memory(&[]).directory(), home.path());
-        assert_eq!(memory(&[(SIZE, "64 mb"), (DIRECTORIES, "/dev/null/x")]).limit(), usize::MAX);
+        assert_eq!(memory(&[(SIZE, "64 mb"), (DIRECTORIES, "/dev/null/x")]).limit(), 64 << 20);
         assert_eq!(memory(&[(SIZE, "0")]).limit(), usize::MAX);
         assert_eq!(memory(&[(SIZE, "64 mb"), (BACKEND, "hashmap")]).limit(), usize::MAX);
         assert!(memory(&[(FRACTION, "0.1")]).limit() < memory(&[]).limit());

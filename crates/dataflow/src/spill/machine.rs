@@ -1,6 +1,12 @@
 //! How much memory this process can have, as Linux tells it: by its machine, by its control groups (a container's, say), and by its own limit.
 
 use std::path::Path;
+use std::sync::LazyLock;
+
+use super::cgroup::{self, Mount};
+
+static MOUNTS: LazyLock<Vec<Mount>> =
+    LazyLock::new(|| cgroup::mounts(&read(Path::new("/proc/self/mountinfo"))));
 
 /// One of the limits, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -11,59 +17,42 @@ pub struct Limit {
     pub free: u64,
 }
 
-/// The limit of which the smallest part is left; `None`: this system tells of none.
+/// The lowest of all limits, and the least that is free under any of them; `None` if the system reports no limit.
 pub fn scarcest() -> Option<Limit> {
-    scarcest_of(limits(&read))
+    effective_limit(&MOUNTS, &read)
 }
 
 /// A part of the memory that this process can have.
 pub fn part_of_machine(fraction: f64) -> usize {
     // Where nothing can be read there is no reason to hold back.
-    let least = limits(&read).iter().map(|limit| limit.all).min().unwrap_or(u64::MAX);
-    (least as f64 * fraction) as usize
+    (scarcest().map_or(u64::MAX, |limit| limit.all) as f64 * fraction) as usize
 }
 
 /// All limits, and the size of the one on the address space (0 if there is none).
 pub(super) fn all_limits() -> (Vec<Limit>, u64) {
-    (limits(&read), number(&read("/proc/self/limits"), "Max address space"))
+    (limits(&MOUNTS, &read), number(&read(Path::new("/proc/self/limits")), "Max address space"))
 }
 
-fn read(path: &str) -> String {
+fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-fn scarcest_of(limits: Vec<Limit>) -> Option<Limit> {
-    let part_left = |limit: &Limit| limit.free as f64 / limit.all as f64;
-    limits.into_iter().min_by(|one, other| part_left(one).total_cmp(&part_left(other)))
+/// Nested limits all apply at once. An outer one is shared with other processes, so it may have less free than a lower inner one.
+fn effective_limit(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Option<Limit> {
+    let both =
+        |one: Limit, other: Limit| Limit { all: one.all.min(other.all), free: one.free.min(other.free) };
+    limits(mounts, read).into_iter().reduce(both)
 }
 
-fn limits(read: &impl Fn(&str) -> String) -> Vec<Limit> {
-    let with = |all: u64, taken: u64| Limit { all, free: all.saturating_sub(taken) };
-    let machine = read("/proc/meminfo");
-    let mut limits = vec![Limit { all: kib(&machine, "MemTotal:"), free: kib(&machine, "MemAvailable:") }];
-    // Pages of files that nobody uses are given back when memory is needed.
-    let of_group = |group: &str, [most, taken, unused]: [&str; 3]| {
-        let bytes = |file: &str| read(&format!("{group}/{file}")).trim().parse::<u64>().ok();
-        let all = bytes(most)?;
-        let unused = number(&read(&format!("{group}/memory.stat")), unused);
-        Some(with(all, bytes(taken).unwrap_or(0).saturating_sub(unused)))
-    };
-    let groups = read("/proc/self/cgroup");
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/");
-    // A limit may be that of any group around the process's own; within a container its own group is the root.
-    for group in Path::new(own).ancestors() {
-        let group = format!("/sys/fs/cgroup{}", group.display());
-        limits.extend(of_group(
-            group.trim_end_matches('/'),
-            ["memory.max", "memory.current", "inactive_file "],
-        ));
-    }
-    let first_version = ["memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file "];
-    limits.extend(of_group("/sys/fs/cgroup/memory", first_version));
-    let addresses = number(&read("/proc/self/limits"), "Max address space");
-    limits.push(with(addresses, kib(&read("/proc/self/status"), "VmSize:")));
-    limits.retain(|limit| limit.all > 0);
-    limits
+fn limits(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Vec<Limit> {
+    let proc = |file: &str| read(&Path::new("/proc").join(file));
+    let machine = proc("meminfo");
+    let addresses = number(&proc("self/limits"), "Max address space");
+    let limits = [
+        Limit { all: kib(&machine, "MemTotal:"), free: kib(&machine, "MemAvailable:") },
+        Limit { all: addresses, free: addresses.saturating_sub(kib(&proc("self/status"), "VmSize:")) },
+    ];
+    limits.into_iter().chain(cgroup::limits(mounts, read)).filter(|limit| limit.all > 0).collect()
 }
 
 /// The number behind a name in a file of `/proc`; 0 if there is none.
@@ -84,7 +73,7 @@ mod tests {
     #[test]
     fn memory_is_what_is_gone_first() {
         let found = |limit: &str, most: &str| {
-            let files = |path: &str| match path {
+            let files = |path: &Path| match path.to_str().expect("UTF-8") {
                 "/proc/meminfo" => "MemTotal: 100 kB\nMemAvailable: 60 kB\n".to_owned(),
                 "/proc/self/status" => "VmSize: 9 kB\n".to_owned(),
                 "/proc/self/cgroup" => "0::/pod/container\n".to_owned(),
@@ -95,12 +84,13 @@ mod tests {
                 "/sys/fs/cgroup/pod/memory.stat" => "anon 5\ninactive_file 1000\n".to_owned(),
                 _ => String::new(),
             };
-            scarcest_of(limits(&files)).map(|limit| (limit.all, limit.free))
+            effective_limit(&cgroup::mounts(""), &files).map(|limit| (limit.all, limit.free))
         };
         assert_eq!(found("unlimited", "max"), Some((100 << 10, 60 << 10)));
         assert_eq!(found("unlimited", "4000"), Some((4_000, 2_000)));
-        assert_eq!(found("10240", "4000"), Some((10_240, 1_024)));
-        assert_eq!(limits(&|_: &str| String::new()), []);
+        assert_eq!(found("10240", "4000"), Some((4_000, 1_024)));
+        assert_eq!(found("unlimited", "40000"), Some((40_000, 38_000)), "though the machine is fuller");
+        assert_eq!(effective_limit(&cgroup::mounts(""), &|_: &Path| String::new()), None);
     }
 
     #[test]

@@ -6,10 +6,15 @@
 //!
 //! Invariants: a key's rows are either in memory or here, in one run. Nothing is left on disk when the process is gone.
 //!
-//! - [`memory`]: how much room there is, and who has to make some; [`machine`]: what the system says of it
+//! - [`memory`]: how much room there is, and who has to make some; [`machine`]: what the system says of it; `cgroup`: container limits
 //! - [`wide`]: keys that are too large to go and come as a whole
 //! - `run`, `filter`, `kept`, `merge`: files, what says that a key is not in one, which rows were taken out, several files as one
+//! - `directory`: the few open files that all runs share; `failure`: when it is full or unusable; `background`: merge threads
 
+mod background;
+mod cgroup;
+pub(crate) mod directory;
+mod failure;
 mod filter;
 mod kept;
 pub mod machine;
@@ -27,9 +32,12 @@ use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use self::background::{Background, spawn};
+use self::failure::failed;
+#[doc(hidden)]
+pub use self::failure::{RETRY_INTERVAL, is_spill_failure};
 use self::filter::Filter;
 use self::kept::{Kept, page};
 use self::merge::Merged;
@@ -124,7 +132,7 @@ struct Merging {
     /// Those whose rows were removed.
     removed: Vec<Range<u64>>,
     is_given_up: Arc<AtomicBool>,
-    work: JoinHandle<io::Result<Option<Kept>>>,
+    work: Background<io::Result<Option<Kept>>>,
 }
 
 impl Merging {
@@ -380,9 +388,9 @@ impl Spilled {
     /// Runs that cannot be merged are there still, and have all rows.
     fn merge_later_if(&mut self, merged: io::Result<()>) {
         if let Err(error) = merged {
-            let place = self.directory.display();
+            let error = self.failed(&error);
             notice::warn(format_args!(
-                "files of state in {place} cannot be merged: {error}. Until they are, rows for keys on disk take longer"
+                "{error}. Until then its files are not merged, and lookups are slower"
             ));
             self.merges_from = Some(Instant::now() + MERGE_PAUSE);
         }
@@ -423,9 +431,7 @@ impl Spilled {
     fn settle(&mut self, waits: bool) -> io::Result<()> {
         while let Some(merging) = self.merging.take_if(|merging| waits || merging.work.is_finished()) {
             let Merging { from, mut taken, removed, is_given_up, work, .. } = merging;
-            let merged =
-                work.join().map_err(|_| io::Error::other("the thread that merges has panicked"))??;
-            let Some(mut merged) = merged else { return Ok(()) };
+            let Some(mut merged) = work.wait()?? else { return Ok(()) };
             taken.sort_unstable();
             taken.dedup();
             if taken.len() > MARKED_AT_ONCE && !waits {
@@ -483,10 +489,6 @@ fn mark(run: &mut Kept, places: &[u64]) -> io::Result<()> {
     places.chunks(MARKED_AT_ONCE).try_for_each(|places| run.take(places, &mut buffer, |_, _| ()))
 }
 
-fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
-    std::thread::Builder::new().name("merge".into()).spawn(work)
-}
-
 /// Which of these runs, the smallest first, are worth merging: several of which none is more than twice as large as all before it. When there are too
 /// many runs, the smaller half are.
 fn worth_merging(sizes: &[u64]) -> Option<Range<usize>> {
@@ -524,14 +526,6 @@ fn merged(
         }
     }
     writer.finish().map(|run| Some(Kept::new(run, turn, number)))
-}
-
-fn failed(directory: &Path, error: &io::Error) -> OperatorError {
-    let place = directory.display();
-    OperatorError::recoverable(format!(
-        "state that has no room in memory cannot be kept in {place}: {error}. Give the state more memory (taskmanager.memory.managed.size), or \
-         another directory (io.tmp.dirs)"
-    ))
 }
 
 /// Takes rows that are added.

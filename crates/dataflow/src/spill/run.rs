@@ -3,16 +3,15 @@
 //! A block has the CRC-32 of all that follows in it (u32), the number of its rows (u32) and of the rows before it (u64), the place of each row
 //! (u64), where each ends (u32), and the rows; numbers are little endian.
 //!
-//! Invariants: rows of one place are in one block. The file has no name, so that nothing is left of it when the process dies.
+//! Invariant: rows of one place are in one block.
 
-use std::fs::File;
 use std::hint::select_unpredictable;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
+use super::directory::{RunFile, SLOT_BYTES};
 use super::filter::Filter;
 use crate::channel::lock;
 use crate::time::Timestamp;
@@ -20,13 +19,11 @@ use crate::time::Timestamp;
 const HEAD: usize = 16;
 /// What a block takes in the index.
 pub(super) const INDEX_BYTES: usize = size_of::<(u64, u64)>();
-/// Files are written in pieces of exactly this size: then the system keeps them in large pages, in which it finds a block sooner.
-const WRITE_BYTES: usize = 1 << 20;
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Run {
-    file: File,
+    file: RunFile,
     /// The first place of each block, and where the block begins.
     blocks: Vec<(u64, u64)>,
     /// The place of the last row.
@@ -41,7 +38,7 @@ pub(super) struct Run {
 
 impl Run {
     #[cfg(test)]
-    pub(super) fn file(&self) -> &File {
+    pub(super) fn file(&self) -> &RunFile {
         &self.file
     }
 
@@ -108,7 +105,7 @@ impl Run {
     pub(super) fn read(&self, blocks: Range<usize>, into: &mut Vec<u8>) -> io::Result<()> {
         let start = self.start(blocks.start);
         into.resize((self.start(blocks.end) - start) as usize, 0);
-        self.file.read_exact_at(into, start)?;
+        self.file.read(into, start)?;
         self.check(blocks, into)
     }
 
@@ -116,7 +113,7 @@ impl Run {
     pub(super) fn read_at_once(&self, block: usize, into: &mut Vec<u8>) -> io::Result<bool> {
         let start = self.start(block);
         into.resize((self.start(block + 1) - start) as usize, 0);
-        if !system::read_at_once(&self.file, into, start) {
+        if !self.file.read_cached(into, start) {
             return Ok(false);
         }
         self.check(block..block + 1, into).map(|()| true)
@@ -124,7 +121,7 @@ impl Run {
 
     /// Has the system read a block while other things are done.
     pub(super) fn ask_for(&self, block: usize) {
-        system::ask_for(&self.file, self.start(block)..self.start(block + 1));
+        self.file.prefetch(self.start(block)..self.start(block + 1));
     }
 
     fn check(&self, blocks: Range<usize>, into: &[u8]) -> io::Result<()> {
@@ -152,36 +149,6 @@ impl Run {
         let start = self.start(first);
         (self.start(block) - start) as usize..(self.start(block + 1) - start) as usize
     }
-}
-
-#[cfg(target_os = "linux")]
-mod system {
-    use std::fs::File;
-    use std::io::IoSliceMut;
-    use std::num::NonZeroU64;
-    use std::ops::Range;
-
-    use rustix::fs::{Advice, fadvise};
-    use rustix::io::{ReadWriteFlags, preadv2};
-
-    pub(super) fn read_at_once(file: &File, into: &mut [u8], start: u64) -> bool {
-        let bytes = into.len();
-        preadv2(file, &mut [IoSliceMut::new(into)], start, ReadWriteFlags::NOWAIT) == Ok(bytes)
-    }
-
-    pub(super) fn ask_for(file: &File, bytes: Range<u64>) {
-        // It is advice: what fails is told when the bytes are read.
-        let _ = fadvise(file, bytes.start, NonZeroU64::new(bytes.end - bytes.start), Advice::WillNeed);
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-mod system {
-    pub(super) fn read_at_once(_: &std::fs::File, _: &mut [u8], _: u64) -> bool {
-        false
-    }
-
-    pub(super) fn ask_for(_: &std::fs::File, _: std::ops::Range<u64>) {}
 }
 
 /// The time with which a row begins.
@@ -262,7 +229,7 @@ impl RunWriter {
         block_bytes: usize,
         has_ends: bool,
     ) -> io::Result<Self> {
-        let file = tempfile::tempfile_in(directory)?;
+        let file = RunFile::create(directory)?;
         let filter = Mutex::new(Filter::new(filter_bytes));
         let last_end = if has_ends { Timestamp::MIN } else { Timestamp::MAX };
         Ok(Self {
@@ -318,15 +285,15 @@ impl RunWriter {
         self.run.rows += self.places.len() as u64;
         self.unfiltered.append(&mut self.places);
         self.ends.clear();
-        match self.unwritten.len() / WRITE_BYTES {
+        match self.unwritten.len() / SLOT_BYTES {
             0 => Ok(()),
-            pieces => self.write(pieces * WRITE_BYTES),
+            pieces => self.write(pieces * SLOT_BYTES),
         }
     }
 
     /// Writes the first bytes of those that wait.
     fn write(&mut self, bytes: usize) -> io::Result<()> {
-        self.run.file.write_all(&self.unwritten[..bytes])?;
+        self.run.file.append(&self.unwritten[..bytes])?;
         self.unwritten.drain(..bytes);
         self.run.filter().add(&self.unfiltered);
         self.unfiltered.clear();

@@ -137,6 +137,7 @@ fn what_cannot_be_kept_is_told_with_what_helps() {
     let mut spilled = Spilled::new(Path::new("/nowhere/at/all"), false);
     let refused = spilled.add(0, 1, 0, |rows| rows.push(1, b"a")).expect_err("there is no such directory");
     assert!(refused.is_recoverable() && refused.to_string().contains("io.tmp.dirs"), "{refused}");
+    assert!(is_spill_failure(&refused.to_string()));
 }
 
 #[test]
@@ -252,11 +253,10 @@ fn runs_of_about_one_size_are_merged() {
 
 #[test]
 fn a_damaged_block_is_found_when_it_is_read() {
-    use std::os::unix::fs::FileExt;
     let mut both = Both::new(0);
     both.add(0..5_000, "a");
     let run = &both.spilled.runs[0].run;
-    run.file().write_all_at(b"!", run.file_bytes() / 2).expect("written");
+    run.file().corrupt(run.file_bytes() / 2);
     let read = both.spilled.snapshot(None).read(|_, _| Ok(())).expect_err("it is damaged");
     assert!(read.to_string().contains("is damaged"), "{read}");
 }
@@ -292,4 +292,24 @@ fn rows_come_in_the_order_of_their_places_whatever_was_merged_meanwhile() {
         taken.clear();
     }
     assert!(spilled.is_empty());
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn hundreds_of_panes_with_their_snapshots_and_merges_hold_few_file_descriptors() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let pane = |_| Both { spilled: Spilled::new(directory.path(), false), ..Both::new(0) };
+    let (mut panes, mut snapshots): (Vec<Both>, _) = ((0..300).map(pane).collect(), Vec::new());
+    for run in 0..=MERGED as i64 {
+        for (number, pane) in panes.iter_mut().enumerate() {
+            pane.add(run * 5..(run + 1) * 5, &number.to_string());
+            snapshots.push(pane.spilled.snapshot(None));
+        }
+    }
+    let descriptors = std::fs::read_dir("/proc/self/fd").expect("listed");
+    let paths = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+    assert_eq!(paths.filter(|path| path.starts_with(directory.path())).count(), directory::MAX_FILES);
+    drop(snapshots);
+    panes.truncate(150);
+    panes.iter().for_each(Both::check);
 }

@@ -1,0 +1,38 @@
+//! Work on a background thread, whose result is collected later.
+
+use std::io;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::{Arc, Weak};
+
+/// The pending result of a detached thread. A joinable thread would keep its stack until it is joined, and an idle pane collects its merge late.
+#[derive(Debug)]
+pub(super) struct Background<T> {
+    result: Receiver<T>,
+    running: Weak<()>,
+}
+
+/// Starts `work` on a new thread.
+pub(super) fn spawn<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<Background<T>> {
+    let ((sender, result), token) = (sync_channel(1), Arc::new(()));
+    let running = Arc::downgrade(&token);
+    std::thread::Builder::new().name("merge".into()).spawn(move || {
+        let _running = token;
+        // The receiver is gone if the work was abandoned.
+        let _ = sender.send(work());
+    })?;
+    Ok(Background { result, running })
+}
+
+impl<T> Background<T> {
+    /// Whether [`Background::wait`] returns at once.
+    pub(super) fn is_finished(&self) -> bool {
+        self.running.strong_count() == 0
+    }
+
+    /// Waits for the result. Fails if the thread panicked.
+    pub(super) fn wait(self) -> io::Result<T> {
+        self.result.recv().map_err(|_| io::Error::other("the merge thread panicked"))
+    }
+}

@@ -1,0 +1,204 @@
+//! Memory limits of the control groups (cgroup v1 and v2) that contain a process. Pure: the caller passes a function that reads files.
+
+use std::path::{Component, Path, PathBuf};
+
+use super::machine::{Limit, number};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Version {
+    V1,
+    V2,
+}
+
+/// A mounted hierarchy that may have the memory controller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Mount {
+    version: Version,
+    /// The group that is visible at the mount point. A container without a cgroup namespace sees only its own subtree.
+    root: PathBuf,
+    point: PathBuf,
+}
+
+/// The hierarchies in `/proc/self/mountinfo`, and the conventional mount points that it does not list.
+pub(super) fn mounts(mountinfo: &str) -> Vec<Mount> {
+    let parse = |line: &str| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let version = match file_system.split(' ').collect::<Vec<_>>()[..] {
+            ["cgroup2", ..] => Version::V2,
+            ["cgroup", _, options] if has_memory(options) => Version::V1,
+            _ => return None,
+        };
+        let mut paths =
+            mount.split(' ').skip(3).map(|path| path.replace("\\040", " ").replace("\\134", "\\").into());
+        Some(Mount { version, root: paths.next()?, point: paths.next()? })
+    };
+    let mut mounts: Vec<Mount> = mountinfo.lines().filter_map(parse).collect();
+    for (version, point) in [(Version::V2, "/sys/fs/cgroup"), (Version::V1, "/sys/fs/cgroup/memory")] {
+        if mounts.iter().all(|mount| mount.point != Path::new(point)) {
+            mounts.push(Mount { version, root: "/".into(), point: point.into() });
+        }
+    }
+    mounts
+}
+
+fn has_memory(controllers: &str) -> bool {
+    controllers.split(',').any(|controller| controller == "memory")
+}
+
+/// The limits of the process's own groups and of all their visible ancestors. `read` returns an empty text for a missing file.
+pub(super) fn limits(mounts: &[Mount], read: &impl Fn(&Path) -> String) -> Vec<Limit> {
+    let membership = read(Path::new("/proc/self/cgroup"));
+    let mut limits = Vec::new();
+    for mount in mounts {
+        // If the process's group is not visible, the mounted group is the best guess.
+        let own = own_group(&membership, mount.version)
+            .and_then(|own| own.strip_prefix(&mount.root).ok())
+            .filter(|own| own.components().all(|part| part != Component::ParentDir))
+            .unwrap_or(Path::new(""));
+        for group in own.ancestors() {
+            let read = |file: &str| read(&mount.point.join(group).join(file));
+            limits.extend(match mount.version {
+                Version::V2 => limit_v2(read),
+                Version::V1 if group != own && read("memory.use_hierarchy").trim() == "0" => None,
+                Version::V1 => limit_v1(read),
+            });
+        }
+    }
+    limits
+}
+
+/// The path of the process's group in `/proc/self/cgroup`, whose lines are `id:controllers:path`.
+fn own_group(membership: &str, version: Version) -> Option<&Path> {
+    membership.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        let matches = match version {
+            Version::V1 => has_memory(controllers),
+            Version::V2 => controllers.is_empty(),
+        };
+        matches.then(|| Path::new(path))
+    })
+}
+
+/// `None` for `max`, or a missing file.
+fn bytes(text: &str) -> Option<u64> {
+    text.trim().parse().ok()
+}
+
+/// Above `memory.high` the kernel throttles a group that it cannot reclaim from almost to a halt, so that is a limit as well.
+fn limit_v2(read: impl Fn(&str) -> String) -> Option<Limit> {
+    let all = ["memory.max", "memory.high"].into_iter().filter_map(|file| bytes(&read(file))).min()?;
+    let reclaimable = ["inactive_file ", "active_file ", "slab_reclaimable "];
+    Some(limit(all, &read("memory.current"), &read("memory.stat"), &reclaimable))
+}
+
+/// `hierarchical_memory_limit` includes ancestors that are not visible.
+fn limit_v1(read: impl Fn(&str) -> String) -> Option<Limit> {
+    let (own, stat) = (bytes(&read("memory.limit_in_bytes"))?, read("memory.stat"));
+    let all = match number(&stat, "hierarchical_memory_limit ") {
+        0 => own,
+        inherited => own.min(inherited),
+    };
+    Some(limit(all, &read("memory.usage_in_bytes"), &stat, &["total_inactive_file ", "total_active_file "]))
+}
+
+/// Usage includes the page cache, which the kernel reclaims before it kills a process. That holds for active pages too, such as those of spilled
+/// state that was read twice. Files on tmpfs are not in these counters, and remain used.
+fn limit(all: u64, usage: &str, stat: &str, reclaimable: &[&str]) -> Limit {
+    let used = bytes(usage).unwrap_or(0);
+    let used = reclaimable.iter().fold(used, |used, name| used.saturating_sub(number(stat, name)));
+    Limit { all, free: all.saturating_sub(used) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const V2: &str = "30 23 0:26 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
+    const HYBRID: &str = "36 27 0:32 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n\
+        37 36 0:33 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
+        40 36 0:36 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
+        46 36 0:42 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
+
+    /// The limits, as `(all, free)`, in a fixture directory with these files below `/sys/fs/cgroup`.
+    fn found(mountinfo: &str, membership: &str, files: &[(&str, &str)]) -> Vec<(u64, u64)> {
+        let root = tempfile::tempdir().expect("a directory");
+        let files = files.iter().map(|(path, text)| (format!("sys/fs/cgroup/{path}"), *text));
+        for (path, text) in files.chain([("proc/self/cgroup".to_owned(), membership)]) {
+            let path = root.path().join(path);
+            std::fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+            std::fs::write(path, format!("{text}\n")).expect("written");
+        }
+        let read = |path: &Path| {
+            let path = root.path().join(path.strip_prefix("/").expect("absolute"));
+            std::fs::read_to_string(path).unwrap_or_default()
+        };
+        limits(&mounts(mountinfo), &read).iter().map(|limit| (limit.all, limit.free)).collect()
+    }
+
+    #[test]
+    fn v2_has_the_lower_of_max_and_high_at_every_level() {
+        let files = [
+            ("a/b/c/memory.max", "max"),
+            ("a/b/c/memory.high", "500"),
+            ("a/b/c/memory.current", "600"),
+            ("a/b/memory.max", "max"),
+            ("a/b/memory.high", "max"),
+            ("a/memory.max", "2000"),
+            ("a/memory.high", "3000"),
+            ("a/memory.current", "700"),
+            ("other/memory.max", "1"),
+        ];
+        for mountinfo in [V2, ""] {
+            assert_eq!(found(mountinfo, "0::/a/b/c", &files), [(500, 0), (2000, 1300)]);
+        }
+        for membership in ["0::/", "0::/../other", ""] {
+            assert_eq!(found(V2, membership, &[("memory.max", "64")]), [(64, 64)]);
+        }
+    }
+
+    #[test]
+    fn page_cache_is_free_and_tmpfs_is_not() {
+        let stat = "anon 100\nfile 850\nshmem 50\ninactive_file 300\nactive_file 500\nslab_reclaimable 40";
+        let files = [("memory.max", "1000"), ("memory.current", "990"), ("memory.stat", stat)];
+        assert_eq!(found(V2, "0::/", &files), [(1000, 850)]);
+        let files = [
+            ("memory/memory.limit_in_bytes", "1000"),
+            ("memory/memory.usage_in_bytes", "990"),
+            ("memory/memory.stat", "inactive_file 1\ntotal_inactive_file 300\ntotal_active_file 500"),
+        ];
+        assert_eq!(found(HYBRID, "4:memory:/", &files), [(1000, 810)]);
+    }
+
+    #[test]
+    fn v1_has_the_limits_of_the_own_group_and_of_hierarchical_ancestors() {
+        let membership = "5:cpu:/other\n4:blkio,memory:/a/b/c:d\n0::/";
+        let files = [
+            ("memory/a/b/c:d/memory.limit_in_bytes", "900"),
+            ("memory/a/b/c:d/memory.usage_in_bytes", "100"),
+            ("memory/a/b/memory.limit_in_bytes", "1000"),
+            ("memory/a/b/memory.usage_in_bytes", "700"),
+            ("memory/a/memory.limit_in_bytes", "5"),
+            ("memory/a/memory.use_hierarchy", "0"),
+            ("memory/other/memory.limit_in_bytes", "1"),
+        ];
+        assert_eq!(found(HYBRID, membership, &files), [(900, 800), (1000, 300)]);
+    }
+
+    #[test]
+    fn a_container_sees_its_own_subtree_and_the_limit_of_its_hidden_parent() {
+        let mountinfo = "40 36 0:36 /pod\\0401/x /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory";
+        let files = [
+            ("memory/worker/memory.limit_in_bytes", "300"),
+            ("memory/memory.limit_in_bytes", "9223372036854771712"),
+            ("memory/memory.usage_in_bytes", "100"),
+            ("memory/memory.stat", "hierarchical_memory_limit 800"),
+        ];
+        assert_eq!(found(mountinfo, "4:memory:/pod 1/x/worker", &files), [(300, 300), (800, 700)]);
+    }
+
+    #[test]
+    fn v2_is_found_where_it_is_mounted() {
+        assert_eq!(found(HYBRID, "0::/a", &[("unified/a/memory.high", "70")]), [(70, 70)]);
+        assert_eq!(found("garbage - \n - cgroup2", "garbage", &[("memory.max", "garbage")]), []);
+    }
+}

@@ -1,0 +1,29 @@
+//! I/O errors of the spill directory.
+//!
+//! Invariant: a failed spill fails no task. The operator keeps its state in memory, warns with the error's text, and retries after
+//! [`RETRY_INTERVAL`]. The JobManager recognizes these warnings by [`is_spill_failure`], and raises an alert while they recur.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::error::OperatorError;
+
+/// How long an operator keeps state in memory after a failed spill before it retries.
+pub const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Do not reword: JobManagers look for it in the warnings of TaskManagers, which may be of another release.
+const PREFIX: &str = "state that has no room in memory cannot be kept in ";
+
+/// Whether the text of an error or warning reports an I/O error of the spill directory.
+pub fn is_spill_failure(text: &str) -> bool {
+    text.starts_with(PREFIX)
+}
+
+pub(super) fn failed(directory: &Path, error: &io::Error) -> OperatorError {
+    OperatorError::recoverable(format!(
+        "{PREFIX}{}: {error}. Repair that directory or free space on its disk, set io.tmp.dirs to another one, or raise \
+         taskmanager.memory.managed.size",
+        directory.display()
+    ))
+}
