@@ -31,7 +31,7 @@ const PART_ROWS: usize = 1 << 17;
 const PART_BYTES: usize = 64 << 20;
 
 /// Rows that could not be put on disk stay in memory, and are put there no sooner than after this.
-const PAUSE: Duration = Duration::from_secs(60);
+const PAUSE: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
 
 /// The rows of one input: the name and the description of their state, their columns, and those that are their key.
 #[derive(Clone)]

@@ -26,15 +26,25 @@ struct Both<F> {
     tasks: [Harness; 2],
     /// The most memory that each has had.
     peaks: [usize; 2],
+    /// Contains the spill directory.
+    home: tempfile::TempDir,
 }
 
 impl<F: Fn() -> O, O: Operator<RecordBatch, RecordBatch> + 'static> Both<F> {
     fn new(make: F) -> Self {
+        let home = tempfile::tempdir().unwrap();
         let memories =
-            [usize::MAX, ROOM].map(|limit| Arc::new(StateMemory::new(limit, std::env::temp_dir())));
+            [usize::MAX, ROOM].map(|limit| Arc::new(StateMemory::new(limit, home.path().join("spill"))));
         let tasks =
             memories.clone().map(|memory| Harness::restore_within(memory, make(), &[], 0, 1).unwrap());
-        Self { make, memories, tasks, peaks: [0; 2] }
+        Self { make, memories, tasks, peaks: [0; 2], home }
+    }
+
+    /// Replaces the spill directory, which must have been used, by a file.
+    fn break_directory(&self) {
+        let directory = self.home.path().join("spill");
+        std::fs::remove_dir(&directory).unwrap();
+        std::fs::write(&directory, "").unwrap();
     }
 
     /// What each gives for a batch.
@@ -65,6 +75,22 @@ fn columns(side: &str) -> Vec<Field> {
 
 #[test]
 fn distinct_values_and_extremes_of_few_groups_need_little_memory() {
+    aggregate(None);
+}
+
+#[test]
+fn a_key_of_a_join_with_very_many_rows_needs_little_memory() {
+    join(None);
+}
+
+#[test]
+fn wide_keys_stay_in_memory_when_the_spill_directory_breaks() {
+    aggregate(Some(60));
+    join(Some(30));
+}
+
+/// `breaks_at`: the round in which the spill directory becomes unusable.
+fn aggregate(breaks_at: Option<u64>) {
     use AggregateFunction::{Count, Max, Min, Sum};
     let input = columns("");
     let calls: Vec<AggregateCall> =
@@ -86,6 +112,9 @@ fn distinct_values_and_extremes_of_few_groups_need_little_memory() {
         let mut live = VecDeque::new();
         // The oldest rows are the least, and go first: the minimum is on disk again and again.
         for round in 0..150 {
+            if breaks_at == Some(round) {
+                both.break_directory();
+            }
             let change = |row: u64| {
                 if round >= 75 || (round >= 20 && row.is_multiple_of(5)) {
                     return live.pop_front().map(|row| format!("-D|{row}"));
@@ -108,12 +137,14 @@ fn distinct_values_and_extremes_of_few_groups_need_little_memory() {
             }
         }
         assert!(live.is_empty());
-        both.assert_bounded(&format!("by {keys:?}"));
+        if breaks_at.is_none() {
+            both.assert_bounded(&format!("by {keys:?}"));
+        }
     }
 }
 
-#[test]
-fn a_key_of_a_join_with_very_many_rows_needs_little_memory() {
+/// `breaks_at`: the round in which the spill directory becomes unusable.
+fn join(breaks_at: Option<u64>) {
     let sides = [columns("l"), columns("r")];
     for (kind, changelog) in
         [(JoinKind::Inner, false), (JoinKind::Left, false), (JoinKind::Full, true), (JoinKind::Anti, true)]
@@ -136,6 +167,9 @@ fn a_key_of_a_join_with_very_many_rows_needs_little_memory() {
         let (mut both, mut random) = (Both::new(|| RegularJoin::new(spec.clone())), Random(5));
         let mut live = [Vec::new(), Vec::new()];
         for round in 0..60 {
+            if breaks_at == Some(round) {
+                both.break_directory();
+            }
             let input = usize::from(round % 4 == 3);
             let (rows, values) = [(200, 5000), (2, 300)][input];
             let change = |_| {
@@ -157,6 +191,8 @@ fn a_key_of_a_join_with_very_many_rows_needs_little_memory() {
                 both.restart();
             }
         }
-        both.assert_bounded(&format!("{kind:?}"));
+        if breaks_at.is_none() {
+            both.assert_bounded(&format!("{kind:?}"));
+        }
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: the keys of the batch at hand stay.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use foldhash::HashSet;
 use streamkeeper_dataflow::OperatorResult;
@@ -11,12 +11,9 @@ use streamkeeper_dataflow::key_group::hash_i64;
 use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::spill::place;
+use streamkeeper_dataflow::spill::{RETRY_INTERVAL, place};
 
 use super::{Disk, KEYS_AT_ONCE, Sample};
-
-/// Keys that could not be put away stay in memory, and are put away no sooner than after this.
-const PAUSE: Duration = Duration::from_secs(60);
 
 /// If there was little to put away, the next try comes after so many times what this one took.
 const REST: u32 = 8;
@@ -209,7 +206,7 @@ impl Room {
         let has_left = keys.saturating_sub(hot.keys());
         self.is_too_large = self.share.is_too_large(self.needs(hot, wanted.records));
         if !is_done {
-            self.rests_until = Some(Instant::now() + PAUSE);
+            self.rests_until = Some(Instant::now() + RETRY_INTERVAL);
         } else if self.is_too_large && has_left <= keys / 8 {
             self.rests_until = Some(Instant::now() + REST * begun.elapsed());
         }

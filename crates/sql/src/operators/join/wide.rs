@@ -4,20 +4,25 @@
 //! on disk came before those in memory.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Rows;
-use streamkeeper_dataflow::spill::RowBytes;
+use streamkeeper_dataflow::spill::machine::{self, Limit};
 use streamkeeper_dataflow::spill::wide::{Room, Wide};
+use streamkeeper_dataflow::spill::{RETRY_INTERVAL, RowBytes, is_spill_failure};
 use streamkeeper_dataflow::store::Parts;
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::held::Held;
 
 /// Rows that have come back as partners go again when they take this part of the memory.
 const BROUGHT_PART: usize = 8;
+
+/// Rows that cannot be spilled again leave this part of the process's memory free.
+const RESERVE_PART: u64 = 16;
 
 /// See the module.
 #[derive(Default)]
@@ -25,6 +30,8 @@ pub(super) struct WideRows {
     pub(super) wide: Wide,
     /// The keys whose rows have come back as partners during this batch, and their bytes.
     brought: (Vec<u32>, usize),
+    /// After a failed spill, when to retry, and the error.
+    retry: Option<(Instant, OperatorError)>,
 }
 
 /// Rows as a checkpoint has them, in Arrow's row format.
@@ -103,15 +110,30 @@ impl WideRows {
                 let slots = side.restore(rows, |_| key)?;
                 each(side, slots)?;
                 if self.brought.1 > self.wide.room() / BROUGHT_PART {
-                    let (mut keys, _) = std::mem::take(&mut self.brought);
-                    keys.sort_unstable();
-                    keys.dedup();
-                    self.put(side, &keys)?;
+                    self.spill_brought(side)?;
                 }
             }
         }
         let slots = side.attach(key, later);
         each(side, slots)
+    }
+
+    /// Spills the rows that were loaded as partners. They stay in memory while the spill directory is full or unusable.
+    fn spill_brought(&mut self, side: &mut Held) -> OperatorResult<()> {
+        let (mut keys, _) = std::mem::take(&mut self.brought);
+        if let Some((_, cause)) = self.retry.as_ref().filter(|(at, _)| Instant::now() < *at) {
+            return check_memory(machine::scarcest(), cause);
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        match self.put(side, &keys) {
+            Err(error) if is_spill_failure(&error.to_string()) => {
+                notice::warn(format_args!("{error}. It stays in memory until the disk takes it"));
+                self.retry = Some((Instant::now() + RETRY_INTERVAL, error));
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// The batch is over: what it has brought back is as all else in memory.
@@ -124,5 +146,31 @@ impl WideRows {
         let Some(snapshot) = self.wide.snapshot(keys) else { return Ok(None) };
         let format = Format::of(side)?;
         Ok(Some(Box::new(move |each| snapshot.read(|_, rows| each(format.read(rows)?)))))
+    }
+}
+
+/// Fails the job before one key takes the last memory of the process. The operator's own check comes only with the next batch.
+fn check_memory(limit: Option<Limit>, cause: &OperatorError) -> OperatorResult<()> {
+    match limit {
+        Some(Limit { all, free }) if free < all / RESERVE_PART => Err(OperatorError::fatal(format!(
+            "memory is nearly gone: {} of {} MiB are left for the rows of one join key, and {cause}",
+            free >> 20,
+            all >> 20
+        ))),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_that_cannot_be_spilled_fails_its_job_before_memory_is_gone() {
+        let cause = OperatorError::recoverable("the disk is full");
+        let check = |free: u64| check_memory(Some(Limit { all: 1600 << 20, free: free << 20 }), &cause);
+        assert_eq!(check(100), Ok(()));
+        let error = check(99).unwrap_err();
+        assert!(!error.is_recoverable() && error.to_string().ends_with("the disk is full"), "{error}");
     }
 }

@@ -27,7 +27,7 @@ use super::{ByKey, Declared, PIECE, rows_of};
 use crate::operators::keys::{NO_GROUP, hash_columns, key_columns};
 
 /// Keys that could not be put away stay in memory, and are put away no sooner than after this.
-const PAUSE: Duration = Duration::from_secs(60);
+const PAUSE: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
 
 /// If there was little to put away, the next try comes after so many times what this one took.
 const REST: u32 = 8;
