@@ -14,6 +14,9 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::partition_time::{PartitionTime, Zone};
 
+/// Partitions of one subtask that may wait for their commit. Every checkpoint holds them all.
+const MAX_WAITING: usize = 500_000;
+
 /// What a table's options say of its partitions.
 #[derive(Debug, Clone)]
 pub(crate) struct Completion {
@@ -78,6 +81,13 @@ impl Incomplete {
     pub(super) fn add(&mut self, directory: &Path, values: &[(&str, Option<&str>)]) -> OperatorResult<()> {
         if self.waiting.contains_key(directory) {
             return Ok(());
+        }
+        if self.waiting.len() >= MAX_WAITING {
+            return Err(OperatorError::fatal(format!(
+                "cannot write to partition {}: {MAX_WAITING} partitions of one subtask wait for their commit. Check that the watermark advances, or \
+                 lower sink.partition-commit.delay",
+                directory.display()
+            )));
         }
         let since = match &self.completion.trigger {
             Trigger::ProcessTime => Some(self.clock.now_ms()),

@@ -13,6 +13,7 @@
 //! - [`watch`]: files that come while the table is read, in [`shares`]; [`tail`]: lines that are added to them
 //! - [`version`]: whether a file is still the one that was read
 //! - [`sink`]: rows into files that appear when, and only when, their checkpoint is durable
+//! - [`writer`]: the files of one directory; [`pending`]: closed files that wait for a checkpoint
 //! - [`partitioned`]: rows into a directory for each partition
 //! - [`complete`]: which partitions are complete, by [`partition_time`]
 //! - [`commit`]: how they appear, and what is known when they are gone
@@ -30,6 +31,7 @@ mod line_ends;
 pub(crate) mod lines;
 mod partition_time;
 pub(crate) mod partitioned;
+mod pending;
 mod pipe;
 pub(crate) mod ranges;
 pub(crate) mod reader;
@@ -43,6 +45,7 @@ mod uploads;
 mod version;
 mod watch;
 pub(crate) mod workbook;
+mod writer;
 mod zip;
 
 pub(crate) use table::CONNECTOR;

@@ -1,22 +1,35 @@
 //! Rows into a directory for each partition, with a writer of its own.
+//!
+//! Invariants: a checkpoint closes all files and drops their writers, so a partition that gets no rows costs nothing. Between checkpoints the buffers
+//! of all partitions together stay within a budget.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use arrow::array::{RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, SinkWriter};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::complete::{Completion, Incomplete};
 use super::facts::directory;
-use super::sink::{FileWriter, Opening};
+use super::pending::PendingFiles;
+use super::writer::{FileWriter, WriterOptions};
 use crate::print::cell_texts;
 
-/// More partitions than this are taken for a mistake in the choice of the columns.
-const MAX_PARTITIONS: usize = 10_000;
+/// Files that a subtask may write for one checkpoint, which has to name them all.
+const MAX_PENDING_FILES: usize = 500_000;
+
+/// The memory for the buffers of one subtask's partitions. A larger budget makes fewer, larger files of Parquet and in S3.
+pub(super) fn buffer_budget(context: &OperatorContext) -> usize {
+    (context.memory.limit() / 4 / context.parallelism.max(1)).clamp(32 << 20, 256 << 20)
+}
 
 /// By which columns a table is partitioned.
 #[derive(Debug, Clone)]
@@ -31,30 +44,106 @@ pub(crate) struct Partitions {
 }
 
 pub(super) struct PartitionedWriter {
+    table: PathBuf,
     partitions: Partitions,
-    opening: Opening,
-    writers: BTreeMap<PathBuf, FileWriter>,
-    /// If somebody is told of those that are complete.
+    options: Arc<WriterOptions>,
+    /// By directory below `table`: the partitions that have an unclosed file.
+    writers: HashMap<PathBuf, FileWriter>,
+    pending: PendingFiles,
+    /// Only with a partition commit policy.
     incomplete: Option<Incomplete>,
+    budget: usize,
+    /// The sum of [`FileWriter::buffered_bytes`].
+    buffered: usize,
+    /// No file rolls by age before this time of the steady clock.
+    next_roll: Option<i64>,
 }
 
 impl PartitionedWriter {
-    pub(super) fn new(partitions: Partitions, opening: Opening, incomplete: Option<Incomplete>) -> Self {
-        Self { partitions, opening, writers: BTreeMap::new(), incomplete }
+    pub(super) fn new(
+        table: PathBuf,
+        partitions: Partitions,
+        options: Arc<WriterOptions>,
+        pending: PendingFiles,
+        incomplete: Option<Incomplete>,
+        budget: usize,
+    ) -> Self {
+        let writers = HashMap::new();
+        Self {
+            table,
+            partitions,
+            options,
+            writers,
+            pending,
+            incomplete,
+            budget,
+            buffered: 0,
+            next_roll: None,
+        }
+    }
+
+    fn write_to(&mut self, directory: PathBuf, rows: RecordBatch) -> OperatorResult<()> {
+        let files = self.writers.len() + self.pending.count();
+        let writer = match self.writers.entry(directory) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(_) if files >= MAX_PENDING_FILES => {
+                return Err(OperatorError::fatal(format!(
+                    "cannot write to {}: one subtask has {MAX_PENDING_FILES} files that wait for a checkpoint. Choose columns with fewer values for \
+                     PARTITIONED BY, checkpoint more often, or set sink.shuffle-by-partition.enable with a higher parallelism",
+                    self.table.display()
+                )));
+            }
+            Entry::Vacant(new) => {
+                let writer = FileWriter::open(self.options.clone(), self.table.join(new.key()))?;
+                new.insert(writer)
+            }
+        };
+        let before = writer.buffered_bytes();
+        writer.write(rows, &mut self.pending)?;
+        self.buffered = self.buffered - before + writer.buffered_bytes();
+        self.next_roll = self.next_roll.into_iter().chain(writer.rolls_at()).min();
+        if self.buffered > self.budget { self.release_largest() } else { Ok(()) }
+    }
+
+    /// Frees a quarter of the budget. The largest buffers go first, because they make the largest writes and files.
+    fn release_largest(&mut self) -> OperatorResult<()> {
+        let mut writers: Vec<_> = self.writers.iter_mut().collect();
+        writers.sort_by_cached_key(|(_, writer)| Reverse(writer.buffered_bytes()));
+        let mut closed = Vec::new();
+        for (directory, writer) in writers {
+            if self.buffered <= self.budget / 4 * 3 {
+                break;
+            }
+            self.buffered -= writer.buffered_bytes();
+            if writer.release(&mut self.pending)? {
+                closed.push(directory.clone());
+            }
+        }
+        self.drop_writers(&closed);
+        Ok(())
+    }
+
+    /// Drops writers whose files are closed.
+    fn drop_writers(&mut self, closed: &[PathBuf]) {
+        for directory in closed {
+            self.writers.remove(directory);
+        }
+        self.buffered = self.writers.values().map(FileWriter::buffered_bytes).sum();
+        self.next_roll = self.writers.values().filter_map(FileWriter::rolls_at).min();
     }
 }
 
 impl SinkWriter<RecordBatch> for PartitionedWriter {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        let Partitions { names, columns, default, .. } = &self.partitions;
+        let Partitions { names, columns, default, .. } = self.partitions.clone();
         let texts = columns.iter().map(|column| cell_texts(batch.column(*column)));
         let texts = texts.collect::<OperatorResult<Vec<_>>>()?;
-        let mut rows: BTreeMap<Vec<&str>, Vec<u32>> = BTreeMap::new();
-        for row in 0..batch.num_rows() {
-            let values = texts.iter().map(|column| {
-                column[row].as_deref().filter(|text| !text.is_empty()).unwrap_or(default.as_str())
-            });
-            rows.entry(values.collect()).or_default().push(row as u32);
+        let cells = (0..batch.num_rows()).flat_map(|row| texts.iter().map(move |column| &column[row]));
+        let cells: Vec<&str> =
+            cells.map(|cell| cell.as_deref().filter(|text| !text.is_empty()).unwrap_or(&default)).collect();
+        let mut rows: HashMap<&[&str], Vec<u32>> = HashMap::new();
+        for (row, values) in (0..).zip(cells.chunks(columns.len())) {
+            rows.entry(values).or_default().push(row);
         }
         let kept: Vec<usize> = (0..batch.num_columns()).filter(|column| !columns.contains(column)).collect();
         let data = batch.project(&kept)?;
@@ -66,27 +155,19 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
                     named().map(|(name, value)| (name, Some(value).filter(|value| *value != default)));
                 incomplete.add(&directory, &values.collect::<Vec<_>>())?;
             }
-            if !self.writers.contains_key(&directory) {
-                if self.writers.len() == MAX_PARTITIONS {
-                    return Err(OperatorError::fatal(format!(
-                        "the rows belong to more than {MAX_PARTITIONS} partitions: choose other columns for PARTITIONED BY"
-                    )));
-                }
-                let writer = self.opening.open(self.opening.directory.join(&directory))?;
-                self.writers.insert(directory.clone(), writer);
-            }
-            if let Some(writer) = self.writers.get_mut(&directory) {
-                writer.write(take_record_batch(&data, &UInt32Array::from(rows))?)?;
-            }
+            self.write_to(directory, take_record_batch(&data, &UInt32Array::from(rows))?)?;
         }
         Ok(())
     }
 
     fn prepare_commit(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
-        let committables = self.writers.values_mut().map(|writer| writer.prepare_commit(checkpoint));
-        let mut committables = committables.collect::<OperatorResult<Vec<_>>>()?.concat();
+        (self.buffered, self.next_roll) = (0, None);
+        for mut writer in std::mem::take(&mut self.writers).into_values() {
+            writer.close(&mut self.pending)?;
+        }
+        let mut committables = self.pending.take_committables(checkpoint)?;
         if let Some(incomplete) = &mut self.incomplete {
-            committables.extend(incomplete.take_complete(&self.opening.directory, &self.opening.name)?);
+            committables.extend(incomplete.take_complete(&self.table, &self.pending.writer)?);
         }
         Ok(committables)
     }
@@ -105,14 +186,176 @@ impl SinkWriter<RecordBatch> for PartitionedWriter {
         if let Some(incomplete) = &mut self.incomplete {
             incomplete.finish();
         }
-        self.writers.values_mut().for_each(FileWriter::finish);
+        self.pending.finish();
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {
-        self.writers.values().filter_map(FileWriter::next_processing_time).min()
+        self.next_roll.map(|at| self.options.clock.at_steady(at))
     }
 
     fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
-        self.writers.values_mut().try_for_each(|writer| writer.on_processing_time(now_ms))
+        let mut closed = Vec::new();
+        for (directory, writer) in &mut self.writers {
+            if writer.rolls_at().is_some_and(|at| self.options.clock.at_steady(at) <= now_ms) {
+                writer.close(&mut self.pending)?;
+                closed.push(directory.clone());
+            }
+        }
+        self.drop_writers(&closed);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::path::Path;
+
+    use arrow::array::{ArrayRef, AsArray, Int64Array};
+    use arrow::datatypes::Int64Type;
+    use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
+    use streamkeeper_dataflow::key_group::hash_i64;
+    use streamkeeper_dataflow::sink::Committer;
+    use streamkeeper_dataflow::time::ManualClock;
+
+    use super::super::commit::FileCommitter;
+    use super::*;
+    use crate::formats::csv::CsvOptions;
+    use crate::formats::parquet::ParquetOptions;
+    use crate::formats::{FileFormat, Format};
+    use crate::schema::{Field, TypeKind};
+
+    const BUDGET: usize = 8 << 10;
+    const ROLL_MS: i64 = 1_000;
+
+    fn csv() -> FileFormat {
+        FileFormat::Records(Format::Csv(CsvOptions::default()))
+    }
+
+    /// A writer of numbers `n`, partitioned by `p`.
+    fn writer(table: &Path, format: FileFormat, attempt: u32, clock: &Arc<ManualClock>) -> PartitionedWriter {
+        let partitions = Partitions {
+            names: vec!["p".into()],
+            columns: vec![1],
+            default: "none".into(),
+            completion: None,
+        };
+        let options = WriterOptions {
+            format,
+            columns: vec![Field::new("n", TypeKind::BigInt.into())],
+            roll_bytes: u64::MAX,
+            roll_interval_ms: ROLL_MS,
+            clock: clock.clone(),
+            is_partitioned: true,
+        };
+        let pending = PendingFiles::new("lineage-uid-0".into(), format!("a{attempt}"), false);
+        PartitionedWriter::new(table.to_owned(), partitions, Arc::new(options), pending, None, BUDGET)
+    }
+
+    fn batch(rows: &[(i64, i64)]) -> RecordBatch {
+        let (numbers, partitions): (Vec<i64>, Vec<i64>) = rows.iter().copied().unzip();
+        let column = |values| Arc::new(Int64Array::from(values)) as ArrayRef;
+        RecordBatch::try_from_iter([("n", column(numbers)), ("p", column(partitions))]).unwrap()
+    }
+
+    fn numbers(path: &Path, format: &FileFormat) -> Vec<i64> {
+        let file = File::open(path).unwrap();
+        let batches: Result<Vec<RecordBatch>, _> = match format {
+            FileFormat::Records(_) => {
+                return std::io::read_to_string(file).unwrap().lines().map(|n| n.parse().unwrap()).collect();
+            }
+            FileFormat::Parquet(_) => ParquetRecordBatchReader::try_new(file, 1024).unwrap().collect(),
+            FileFormat::Arrow => arrow::ipc::reader::FileReader::try_new(file, None).unwrap().collect(),
+        };
+        let values = |batch: &RecordBatch| batch.column(0).as_primitive::<Int64Type>().values().to_vec();
+        batches.unwrap().iter().flat_map(values).collect()
+    }
+
+    /// The sorted rows of all visible files. No file may be unfinished or empty.
+    fn committed(table: &Path, format: &FileFormat) -> Vec<(i64, i64)> {
+        let mut rows = Vec::new();
+        for directory in std::fs::read_dir(table).unwrap().map(Result::unwrap) {
+            let partition: i64 = directory.file_name().to_str().unwrap()["p=".len()..].parse().unwrap();
+            for file in std::fs::read_dir(directory.path()).unwrap().map(Result::unwrap) {
+                let name = file.file_name().into_string().unwrap();
+                if !name.starts_with(".committed-") {
+                    let numbers = numbers(&file.path(), format);
+                    assert!(
+                        name.starts_with("part-") && !numbers.is_empty() && numbers.is_sorted(),
+                        "{name}"
+                    );
+                    rows.extend(numbers.into_iter().map(|n| (n, partition)));
+                }
+            }
+        }
+        rows.sort_unstable();
+        rows
+    }
+
+    #[test]
+    fn rows_are_committed_once_while_partitions_come_and_go_within_the_budget() {
+        for format in [csv(), FileFormat::Parquet(ParquetOptions::default()), FileFormat::Arrow] {
+            let (table, clock) = (tempfile::tempdir().unwrap(), Arc::new(ManualClock::new(0)));
+            let committer = FileCommitter { directory: table.path().to_owned(), uid_hash: "uid".into() };
+            let mut sink = writer(table.path(), format.clone(), 0, &clock);
+            let (mut expected, mut held) = (Vec::new(), Vec::new());
+            for checkpoint in 1..=6u32 {
+                // Partitions overlap with those of the previous checkpoint, whose files may be uncommitted.
+                let first = i64::from(checkpoint);
+                let row = |n: i64| (n, 2 * first + (hash_i64(n) % 4) as i64);
+                let rows: Vec<_> = (first * 10_000..first * 10_000 + 2_400).map(row).collect();
+                for rows in rows.chunks(200) {
+                    sink.write(batch(rows)).unwrap();
+                    let buffered: usize = sink.writers.values().map(FileWriter::buffered_bytes).sum();
+                    assert!(buffered == sink.buffered && buffered <= BUDGET, "{buffered}");
+                }
+                if checkpoint == 4 {
+                    // A crash, after checkpoint 3 was completed but not committed.
+                    committer.recover("lineage", Some(1), &std::mem::take(&mut held)).unwrap();
+                    sink = writer(table.path(), format.clone(), 1, &clock);
+                    continue;
+                }
+                let committables = sink.prepare_commit(checkpoint.into()).unwrap();
+                assert!(sink.writers.is_empty() && sink.next_processing_time().is_none());
+                let is_parquet = matches!(format, FileFormat::Parquet(_));
+                assert_eq!(committables.len() > 4, is_parquet, "only Parquet is closed to free memory");
+                held.extend(committables);
+                expected.extend(rows);
+                if checkpoint % 2 == 0 {
+                    committer.commit(&std::mem::take(&mut held)).unwrap();
+                }
+            }
+            assert!(committed(table.path(), &format) == expected, "{format:?}");
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn open_partitions_hold_no_file_descriptors() {
+        let (table, clock) = (tempfile::tempdir().unwrap(), Arc::new(ManualClock::new(0)));
+        let mut sink = writer(table.path(), csv(), 0, &clock);
+        sink.write(batch(&(0..6_000).map(|n| (n, n % 300)).collect::<Vec<_>>())).unwrap();
+        assert!(sink.writers.values().filter(|writer| writer.rolls_at().is_some()).count() > 100);
+        let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
+        let mut paths = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
+        assert_eq!(paths.find(|path| path.starts_with(table.path())), None);
+    }
+
+    #[test]
+    fn files_roll_by_age_and_a_truncated_one_is_not_committed() {
+        let (table, clock) = (tempfile::tempdir().unwrap(), Arc::new(ManualClock::new(0)));
+        let mut sink = writer(table.path(), csv(), 0, &clock);
+        for (partition, now) in [(0, 0), (1, 500)] {
+            clock.set(now);
+            sink.write(batch(&(0..3_000).map(|n| (n, partition)).collect::<Vec<_>>())).unwrap();
+        }
+        assert_eq!(sink.next_processing_time(), Some(ROLL_MS));
+        clock.set(ROLL_MS);
+        sink.on_processing_time(ROLL_MS).unwrap();
+        assert_eq!((sink.pending.count(), sink.next_processing_time()), (1, Some(500 + ROLL_MS)));
+        let open = std::fs::read_dir(table.path().join("p=1")).unwrap().next().unwrap().unwrap();
+        std::fs::write(open.path(), "").unwrap();
+        let error = sink.prepare_commit(1).unwrap_err();
+        assert!(error.is_recoverable() && error.to_string().contains("it has 0 bytes"), "{error}");
     }
 }

@@ -603,6 +603,14 @@ impl FileEncoder {
         }
     }
 
+    /// The memory of rows that are encoded but not appended to the output yet, in bytes.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        match self {
+            Self::Records(_) | Self::Arrow(_) => 0,
+            Self::Parquet(encoder) => encoder.buffered_bytes(),
+        }
+    }
+
     /// Appends all that is missing of the file. What comes next is the start of another one.
     ///
     /// # Errors

@@ -86,6 +86,11 @@ impl ParquetEncoder {
         Ok(())
     }
 
+    /// The memory of the unfinished row group, in bytes.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.file.iter().flat_map(|file| &file.columns).map(ArrowColumnWriter::memory_size).sum()
+    }
+
     /// Begins a file, which may stay without rows.
     ///
     /// # Errors

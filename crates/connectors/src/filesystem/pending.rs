@@ -1,0 +1,90 @@
+//! The uncommitted files of one sink subtask, in all its directories: their names, and their committables.
+//!
+//! Invariant: no name is used twice, however often a partition is closed and reopened. Hidden files and objects are numbered per subtask, and visible
+//! files per directory and checkpoint.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::sink::Committable;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::path::is_remote;
+use streamkeeper_files::upload::Pending;
+
+use super::commit::{PendingFile, make_mark, sync_directory};
+use super::uploads::PendingObject;
+
+/// A durable file that is not visible.
+pub(super) enum Closed {
+    File(PathBuf),
+    Upload(Pending),
+}
+
+/// The files that a subtask has closed since the last checkpoint.
+pub(super) struct PendingFiles {
+    /// `<lineage>-<uid hash>-<subtask>`.
+    pub(super) writer: String,
+    /// Distinguishes the files of this writer from those of one that was presumed dead.
+    incarnation: String,
+    overwrites: bool,
+    sequence: u64,
+    by_directory: BTreeMap<PathBuf, Vec<Closed>>,
+    count: usize,
+    has_finished: bool,
+}
+
+impl PendingFiles {
+    pub(super) fn new(writer: String, incarnation: String, overwrites: bool) -> Self {
+        let by_directory = BTreeMap::new();
+        Self { writer, incarnation, overwrites, sequence: 0, by_directory, count: 0, has_finished: false }
+    }
+
+    /// The name of a new file.
+    pub(super) fn next_name(&mut self) -> String {
+        self.sequence += 1;
+        format!("part-{}-{}-{}", self.writer, self.incarnation, self.sequence - 1)
+    }
+
+    pub(super) fn add(&mut self, directory: &Path, file: Closed) {
+        self.by_directory.entry(directory.to_owned()).or_default().push(file);
+        self.count += 1;
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// The input has ended: the next committables are the last.
+    pub(super) fn finish(&mut self) {
+        self.has_finished = true;
+    }
+
+    /// Hands all files over to a checkpoint.
+    pub(super) fn take_committables(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        let (writer, last, replaces) = (&self.writer, self.has_finished, self.overwrites);
+        let mut committables = Vec::with_capacity(std::mem::take(&mut self.count));
+        for (directory, files) in std::mem::take(&mut self.by_directory) {
+            if !is_remote(&directory) {
+                make_mark(&directory, writer)?;
+                // The files' directory entries must last as long as the checkpoint that names them.
+                sync_directory(&directory)?;
+            }
+            for (index, file) in files.into_iter().enumerate() {
+                let stored = match file {
+                    Closed::Upload(object) => {
+                        let writer = writer.clone();
+                        serde_json::to_vec(&PendingObject { object, checkpoint, writer, last, replaces })
+                    }
+                    Closed::File(pending) => {
+                        let visible = directory.join(format!("part-{writer}-{checkpoint}-{index}"));
+                        serde_json::to_vec(&PendingFile { pending, visible, marked: true, last, replaces })
+                    }
+                };
+                let failed = |e| OperatorError::fatal(format!("cannot store the name of a file: {e}"));
+                committables.push(stored.map_err(failed)?);
+            }
+        }
+        Ok(committables)
+    }
+}

@@ -1,0 +1,199 @@
+//! Rows into the hidden files of one directory, which roll by size and by age.
+//!
+//! Invariant: the writer of a partition holds no file descriptor between calls, so any number of partitions can be open at once.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use arrow::compute::concat_batches;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::time::Clock;
+use streamkeeper_files::path::is_remote;
+use streamkeeper_files::upload::Upload;
+
+use super::commit::failed;
+use super::pending::{Closed, PendingFiles};
+use crate::formats::{FileEncoder, FileFormat};
+use crate::schema::Field;
+
+/// Encoded bytes are handed to the file in portions of at least this size.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// A Parquet encoder allocates much before it has any rows, so a partition stages this many bytes of rows before it starts one.
+const STAGED_BYTES: usize = 2 << 20;
+
+/// An upload holds the part that it fills and the one that it sends.
+const UPLOAD_BYTES: u64 = 16 << 20;
+
+/// What all writers of a subtask share.
+pub(super) struct WriterOptions {
+    pub(super) format: FileFormat,
+    pub(super) columns: Vec<Field>,
+    pub(super) roll_bytes: u64,
+    pub(super) roll_interval_ms: i64,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) is_partitioned: bool,
+}
+
+/// Writes the files of one directory, one after the other, and adds each closed one to [`PendingFiles`].
+pub(super) struct FileWriter {
+    options: Arc<WriterOptions>,
+    directory: PathBuf,
+    /// Rows that are not encoded yet, each batch less than half as long as the one before. `None` once rows go straight to the encoder.
+    staged: Option<Vec<RecordBatch>>,
+    encoder: FileEncoder,
+    buffer: Vec<u8>,
+    current: Option<CurrentFile>,
+}
+
+struct CurrentFile {
+    path: PathBuf,
+    target: Target,
+    written: u64,
+    /// By the steady clock.
+    opened_ms: i64,
+}
+
+/// Where a file's bytes go.
+enum Target {
+    File(File),
+    /// A local file that is opened for each write.
+    Reopened,
+    Upload(Box<Upload>),
+}
+
+/// Does not create the file: if it was removed, its earlier rows are gone and the task must fail.
+fn reopen(path: &Path) -> io::Result<File> {
+    File::options().append(true).open(path)
+}
+
+impl FileWriter {
+    /// A writer to `directory`, which is created if it is missing.
+    pub(super) fn open(options: Arc<WriterOptions>, directory: PathBuf) -> OperatorResult<Self> {
+        if !is_remote(&directory) {
+            std::fs::create_dir_all(&directory).map_err(|e| failed("create directory", &directory, &e))?;
+        }
+        let stages = options.is_partitioned && matches!(options.format, FileFormat::Parquet(_));
+        let (staged, encoder) = (stages.then(Vec::new), options.format.encoder(&options.columns));
+        Ok(Self { options, directory, staged, encoder, buffer: Vec::new(), current: None })
+    }
+
+    pub(super) fn write(&mut self, batch: RecordBatch, pending: &mut PendingFiles) -> OperatorResult<()> {
+        match &mut self.staged {
+            Some(staged) => {
+                let mut batch = batch;
+                while let Some(last) = staged.pop_if(|last| last.num_rows() <= 2 * batch.num_rows()) {
+                    batch = concat_batches(&batch.schema(), [&last, &batch])?;
+                }
+                staged.push(batch);
+                if self.staged_bytes() >= STAGED_BYTES {
+                    self.encode_staged()?;
+                }
+            }
+            None => self.encoder.encode(&batch, &mut self.buffer)?,
+        }
+        if self.buffer.len() >= BUFFER_BYTES { self.flush(pending) } else { Ok(()) }
+    }
+
+    fn staged_bytes(&self) -> usize {
+        self.staged.iter().flatten().map(RecordBatch::get_array_memory_size).sum()
+    }
+
+    fn encode_staged(&mut self) -> OperatorResult<()> {
+        let mut staged = self.staged.take().into_iter().flatten();
+        staged.try_for_each(|batch| self.encoder.encode(&batch, &mut self.buffer))
+    }
+
+    /// The memory that [`FileWriter::release`] frees, in bytes.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        let uploading = match &self.current {
+            Some(CurrentFile { target: Target::Upload(_), written, .. }) => UPLOAD_BYTES.min(*written),
+            _ => 0,
+        };
+        self.staged_bytes() + self.encoder.buffered_bytes() + self.buffer.capacity() + uploading as usize
+    }
+
+    /// Frees all buffers. That takes closing the file if it is Parquet or an upload; in that case the result is true.
+    pub(super) fn release(&mut self, pending: &mut PendingFiles) -> OperatorResult<bool> {
+        if is_remote(&self.directory) || matches!(self.options.format, FileFormat::Parquet(_)) {
+            self.close(pending)?;
+        } else {
+            self.flush(pending)?;
+        }
+        self.buffer = Vec::new();
+        Ok(self.current.is_none())
+    }
+
+    /// When the current file is old enough to be closed, by the steady clock.
+    pub(super) fn rolls_at(&self) -> Option<i64> {
+        self.current.as_ref().map(|file| file.opened_ms.saturating_add(self.options.roll_interval_ms))
+    }
+
+    /// Hands the buffer to the file, which is closed when it is large enough.
+    fn flush(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
+        self.write_out(pending)?;
+        let is_full = self.current.as_ref().is_some_and(|file| file.written >= self.options.roll_bytes);
+        if is_full { self.close(pending) } else { Ok(()) }
+    }
+
+    fn create(&self, name: &str) -> OperatorResult<CurrentFile> {
+        let (path, target) = if is_remote(&self.directory) {
+            let path = self.directory.join(name);
+            (path.clone(), Upload::begin(&path).map(|upload| Target::Upload(Box::new(upload))))
+        } else {
+            let path = self.directory.join(format!(".{name}.inprogress"));
+            let target =
+                |file| if self.options.is_partitioned { Target::Reopened } else { Target::File(file) };
+            (path.clone(), File::create_new(&path).map(target))
+        };
+        let target = target.map_err(|e| failed("create", &path, &e))?;
+        Ok(CurrentFile { path, target, written: 0, opened_ms: self.options.clock.steady_ms() })
+    }
+
+    /// Hands the buffer to the file, creating one when there is none.
+    fn write_out(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        let current = match self.current.take() {
+            Some(current) => current,
+            None => self.create(&pending.next_name())?,
+        };
+        let current = self.current.insert(current);
+        let written = match &mut current.target {
+            Target::File(file) => file.write_all(&self.buffer),
+            Target::Reopened => reopen(&current.path).and_then(|mut file| file.write_all(&self.buffer)),
+            Target::Upload(upload) => upload.write(&self.buffer),
+        };
+        written.map_err(|e| failed("write to", &current.path, &e))?;
+        current.written += self.buffer.len() as u64;
+        self.buffer.clear();
+        Ok(())
+    }
+
+    /// Makes the current file whole and durable.
+    pub(super) fn close(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
+        self.encode_staged()?;
+        self.encoder.end_file(&mut self.buffer)?;
+        self.write_out(pending)?;
+        let Some(CurrentFile { path, target, written, .. }) = self.current.take() else { return Ok(()) };
+        // `fsync` covers the writes through earlier descriptors. The length shows one that a file server rejected when its descriptor was closed.
+        let sync = |file: File| {
+            file.sync_all()?;
+            match file.metadata()?.len() {
+                length if length == written => Ok(Closed::File(path.clone())),
+                length => Err(io::Error::other(format!("it has {length} bytes, but {written} were written"))),
+            }
+        };
+        let closed = match target {
+            Target::File(file) => sync(file),
+            Target::Reopened => reopen(&path).and_then(sync),
+            Target::Upload(upload) => upload.finish().map(Closed::Upload),
+        };
+        pending.add(&self.directory, closed.map_err(|e| failed("finish", &path, &e))?);
+        Ok(())
+    }
+}
