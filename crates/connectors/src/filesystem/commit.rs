@@ -18,6 +18,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 
 use super::complete::CompletePartition;
+use super::sync::sync_all;
 use super::uploads;
 
 /// A closed file that is not visible yet.
@@ -178,7 +179,7 @@ fn show(committables: &[Committable]) -> OperatorResult<Vec<CompletePartition>> 
     replaced.iter().try_for_each(|(directory, ours)| remove_others(directory, ours))?;
     let mut directories: Vec<&Path> = files.iter().filter_map(|file| file.visible.parent()).collect();
     directories.dedup();
-    directories.into_iter().try_for_each(sync_directory)?;
+    sync_all(&directories)?;
     for (mark, _) in files.iter().filter(|file| file.last).filter_map(PendingFile::mark) {
         remove(&mark)?;
     }

@@ -13,7 +13,7 @@
 //! - [`watch`]: files that come while the table is read, in [`shares`]; [`tail`]: lines that are added to them
 //! - [`version`]: whether a file is still the one that was read
 //! - [`sink`]: rows into files that appear when, and only when, their checkpoint is durable
-//! - [`writer`]: the files of one directory; [`pending`]: closed files that wait for a checkpoint
+//! - [`writer`]: the files of one directory; [`pending`]: closed files that wait for a checkpoint; [`sync`]: their `fsync`
 //! - [`partitioned`]: rows into a directory for each partition
 //! - [`complete`]: which partitions are complete, by [`partition_time`]
 //! - [`commit`]: how they appear, and what is known when they are gone
@@ -39,6 +39,7 @@ mod records;
 mod shares;
 pub(crate) mod sink;
 pub(crate) mod source;
+mod sync;
 mod table;
 mod tail;
 mod uploads;

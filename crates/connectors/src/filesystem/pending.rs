@@ -12,12 +12,13 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::Pending;
 
-use super::commit::{PendingFile, make_mark, sync_directory};
+use super::commit::{PendingFile, make_mark};
+use super::sync::sync_all;
 use super::uploads::PendingObject;
 
-/// A durable file that is not visible.
+/// A whole file that is not visible.
 pub(super) enum Closed {
-    File(PathBuf),
+    File { path: PathBuf, is_synced: bool },
     Upload(Pending),
 }
 
@@ -60,23 +61,34 @@ impl PendingFiles {
         self.has_finished = true;
     }
 
-    /// Hands all files over to a checkpoint.
+    /// Makes local files durable, with their directory entries and marks: all must last as long as the checkpoint that names them.
+    fn sync(&self) -> OperatorResult<()> {
+        let (mut paths, mut directories) = (Vec::new(), Vec::new());
+        for (directory, files) in self.by_directory.iter().filter(|(directory, _)| !is_remote(directory)) {
+            make_mark(directory, &self.writer)?;
+            directories.push(directory.as_path());
+            paths.extend(files.iter().filter_map(|file| match file {
+                Closed::File { path, is_synced: false } => Some(path.as_path()),
+                _ => None,
+            }));
+        }
+        paths.append(&mut directories);
+        sync_all(&paths)
+    }
+
+    /// Makes all files durable, and hands them over to a checkpoint.
     pub(super) fn take_committables(&mut self, checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        self.sync()?;
         let (writer, last, replaces) = (&self.writer, self.has_finished, self.overwrites);
         let mut committables = Vec::with_capacity(std::mem::take(&mut self.count));
         for (directory, files) in std::mem::take(&mut self.by_directory) {
-            if !is_remote(&directory) {
-                make_mark(&directory, writer)?;
-                // The files' directory entries must last as long as the checkpoint that names them.
-                sync_directory(&directory)?;
-            }
             for (index, file) in files.into_iter().enumerate() {
                 let stored = match file {
                     Closed::Upload(object) => {
                         let writer = writer.clone();
                         serde_json::to_vec(&PendingObject { object, checkpoint, writer, last, replaces })
                     }
-                    Closed::File(pending) => {
+                    Closed::File { path: pending, .. } => {
                         let visible = directory.join(format!("part-{writer}-{checkpoint}-{index}"));
                         serde_json::to_vec(&PendingFile { pending, visible, marked: true, last, replaces })
                     }

@@ -4,7 +4,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
@@ -63,11 +63,6 @@ enum Target {
     /// A local file that is opened for each write.
     Reopened,
     Upload(Box<Upload>),
-}
-
-/// Does not create the file: if it was removed, its earlier rows are gone and the task must fail.
-fn reopen(path: &Path) -> io::Result<File> {
-    File::options().append(true).open(path)
 }
 
 impl FileWriter {
@@ -165,7 +160,11 @@ impl FileWriter {
         let current = self.current.insert(current);
         let written = match &mut current.target {
             Target::File(file) => file.write_all(&self.buffer),
-            Target::Reopened => reopen(&current.path).and_then(|mut file| file.write_all(&self.buffer)),
+            // Does not create the file: if it was removed, its earlier rows are gone and the task must fail.
+            Target::Reopened => File::options()
+                .append(true)
+                .open(&current.path)
+                .and_then(|mut file| file.write_all(&self.buffer)),
             Target::Upload(upload) => upload.write(&self.buffer),
         };
         written.map_err(|e| failed("write to", &current.path, &e))?;
@@ -174,23 +173,21 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Makes the current file whole and durable.
+    /// Makes the current file whole.
     pub(super) fn close(&mut self, pending: &mut PendingFiles) -> OperatorResult<()> {
         self.encode_staged()?;
         self.encoder.end_file(&mut self.buffer)?;
         self.write_out(pending)?;
         let Some(CurrentFile { path, target, written, .. }) = self.current.take() else { return Ok(()) };
-        // `fsync` covers the writes through earlier descriptors. The length shows one that a file server rejected when its descriptor was closed.
-        let sync = |file: File| {
-            file.sync_all()?;
-            match file.metadata()?.len() {
-                length if length == written => Ok(Closed::File(path.clone())),
-                length => Err(io::Error::other(format!("it has {length} bytes, but {written} were written"))),
-            }
-        };
         let closed = match target {
-            Target::File(file) => sync(file),
-            Target::Reopened => reopen(&path).and_then(sync),
+            Target::File(file) => {
+                file.sync_all().map(|()| Closed::File { path: path.clone(), is_synced: true })
+            }
+            // The length shows a write that a file server rejected only when its descriptor was closed.
+            Target::Reopened => std::fs::metadata(&path).and_then(|metadata| match metadata.len() {
+                length if length == written => Ok(Closed::File { path: path.clone(), is_synced: false }),
+                length => Err(io::Error::other(format!("it has {length} bytes, but {written} were written"))),
+            }),
             Target::Upload(upload) => upload.finish().map(Closed::Upload),
         };
         pending.add(&self.directory, closed.map_err(|e| failed("finish", &path, &e))?);

@@ -1,0 +1,83 @@
+//! `fsync` of many files and directories at once.
+//!
+//! A checkpoint syncs a file and a directory for each partition that has rows. File systems commit concurrent syncs together, so a few threads finish
+//! much sooner than one.
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::commit::failed;
+
+/// Extra threads of the whole process. Each holds one file descriptor.
+const MAX_THREADS: usize = 16;
+
+/// An extra thread is started for this many paths.
+const PATHS_PER_THREAD: usize = 8;
+
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+/// The right to run one extra thread.
+struct Permit;
+
+impl Permit {
+    fn acquire() -> Option<Self> {
+        // Over the limit, dropping it takes the increment back.
+        let permit = Self;
+        (THREADS.fetch_add(1, Ordering::Relaxed) < MAX_THREADS).then_some(permit)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        THREADS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Makes files and directories durable, in any order.
+pub(super) fn sync_all(paths: &[&Path]) -> OperatorResult<()> {
+    let next = AtomicUsize::new(0);
+    let work = || -> OperatorResult<()> {
+        while let Some(path) = paths.get(next.fetch_add(1, Ordering::Relaxed)) {
+            File::open(path).and_then(|file| file.sync_all()).map_err(|e| failed("sync", path, &e))?;
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        // This thread does the work of those that cannot be started.
+        let start = |_| {
+            let permit = Permit::acquire()?;
+            let run = move || {
+                let _permit = permit;
+                work()
+            };
+            std::thread::Builder::new().name("fsync".into()).spawn_scoped(scope, run).ok()
+        };
+        let threads: Vec<_> = (0..paths.len() / PATHS_PER_THREAD).map_while(start).collect();
+        let mut result = work();
+        for thread in threads {
+            let panicked = |_| Err(OperatorError::recoverable("an fsync thread panicked"));
+            result = result.and(thread.join().unwrap_or_else(panicked));
+        }
+        result
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_reported_whichever_thread_meets_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let missing = directory.path().join("missing");
+        assert_eq!(sync_all(&[directory.path(); 40]), Ok(()));
+        for at in [0, 1, 20, 39] {
+            let mut paths = [directory.path(); 40];
+            paths[at] = &missing;
+            assert!(sync_all(&paths).unwrap_err().to_string().contains("missing"));
+        }
+    }
+}
