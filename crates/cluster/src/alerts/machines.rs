@@ -37,6 +37,8 @@ pub(super) struct Machines {
     known: BTreeMap<String, Known>,
     /// Those that have gone, the last behind the others.
     gone: VecDeque<Gone>,
+    /// When this leader first looked.
+    since: Option<i64>,
 }
 
 #[derive(Debug, Default)]
@@ -59,6 +61,7 @@ impl Machines {
     pub(super) fn look(&mut self, view: &ClusterView, settings: &Settings, now: i64) -> Vec<Cause> {
         self.see(view, now);
         let mut causes = memory(view, settings);
+        causes.extend(super::spill::look(&view.jobs, *self.since.get_or_insert(now), settings, now));
         causes.extend(clocks(view, settings));
         causes.extend(self.deaths(view, settings, now));
         causes

@@ -5,7 +5,7 @@
 //! there: it is kept by the JobManager that notices it, the leader or the first standby.
 //!
 //! - [`rules`]: what is watched, each described by one value; [`settings`]: what users say of it
-//! - `observe`, `tasks`, `checkpoints`, `machines`, `servers`, `certificates`: from what is seen to causes (pure, but for asking the servers)
+//! - `observe`, `tasks`, `checkpoints`, `machines`, `spill`, `servers`, `certificates`: from what is seen to causes (pure, but for asking the servers)
 //! - `core`: from causes to what is told (pure); [`state`]: what is kept of that; `group`: what follows from what; `hands`: what people do about it
 //! - `message`: a message in each receiver's form (pure); `deliver`, `smtp`: on its way
 //! - `watch`: the thread that all of this happens on; `way`: when a receiver is tried again (pure); `standby`: whether anybody leads
@@ -23,6 +23,7 @@ pub mod rules;
 mod servers;
 pub mod settings;
 mod smtp;
+mod spill;
 mod standby;
 pub mod state;
 mod tasks;

@@ -322,6 +322,18 @@ pub const MEMORY: Rule = Rule {
     time: Time::For(10 * SECOND),
     means: "when it is gone the system ends the process, and all jobs there restart",
     change: "more TaskManagers or memory, fewer slots (taskmanager.numberOfTaskSlots), or a time to live for state (table.exec.state.ttl)",
+    follows: &["spill-disk"],
+};
+
+/// State cannot be spilled to local disk.
+pub const SPILL_DISK: Rule = Rule {
+    name: "spill-disk",
+    severity: Severity::Error,
+    when: "a job could not spill state, because the spill directory is full or unusable",
+    threshold: None,
+    time: Time::Within(90 * SECOND),
+    means: "state grows in memory beyond its budget, and the job fails when memory runs out",
+    change: "repair the directory or free space on its disk, and spilling resumes; or set io.tmp.dirs to another directory and restart the TaskManager",
     follows: &[],
 };
 
@@ -452,6 +464,7 @@ pub const RULES: [Rule; 28] = [
     TASKMANAGER_LOST,
     TASKMANAGERS_DIE,
     MEMORY,
+    SPILL_DISK,
     CHECKPOINT_DISK,
     CLOCK,
     NO_STANDBY,

@@ -7,7 +7,7 @@ import { period } from "./format.js";
 /** By the beginnings of their names. What no group knows is about jobs. */
 const GROUPS = [
   ["Jobs", []],
-  ["TaskManagers and their machines", ["taskmanager", "memory", "clock", "checkpoint-disk"]],
+  ["TaskManagers and their machines", ["taskmanager", "memory", "clock", "checkpoint-disk", "spill-disk"]],
   ["JobManagers", ["no-leader", "no-standby", "certificate"]],
   ["ZooKeeper", ["zookeeper"]],
 ];

@@ -1,0 +1,88 @@
+//! Whether TaskManagers fail to spill state. Pure.
+//!
+//! An operator warns each time that it retries a failed spill. All jobs of a TaskManager share the directory, so they share one alert.
+
+use streamkeeper_dataflow::spill::is_spill_failure;
+
+use super::core::Cause;
+use super::observe::called;
+use super::rules::SPILL_DISK;
+use super::settings::Settings;
+use crate::jobmanager::view::{JobView, NoticeView};
+
+/// TaskManagers replay their old warnings to a new leader within this time, in milliseconds.
+const REPLAY_MS: i64 = 15_000;
+
+/// Jobs that the alert names.
+const MAX_NAMED: usize = 3;
+
+/// `leads_since`: when this leader first looked.
+pub(super) fn look(jobs: &[JobView], leads_since: i64, settings: &Settings, now: i64) -> Option<Cause> {
+    let within = settings.time_ms(&SPILL_DISK);
+    let is_recent = |notice: &&NoticeView| now - notice.last_ms < within && is_spill_failure(&notice.text);
+    let is_adopted = |job: &JobView| i64::try_from(job.submitted_ms).is_ok_and(|at| at < leads_since);
+    let (mut failures, mut is_unknown) = (Vec::new(), false);
+    for job in jobs {
+        match job.notices.iter().filter(is_recent).max_by_key(|notice| notice.last_ms) {
+            Some(notice) if !is_adopted(job) || notice.last_ms - leads_since >= REPLAY_MS => {
+                failures.push((job, notice));
+            }
+            Some(_) => is_unknown = true,
+            None => is_unknown |= is_adopted(job) && now - leads_since < REPLAY_MS,
+        }
+    }
+    let Some((_, notice)) = failures.first() else {
+        return is_unknown.then(|| Cause::new(&SPILL_DISK, "", None));
+    };
+    let mut names: Vec<String> = failures.iter().take(MAX_NAMED).map(|(job, _)| called(job)).collect();
+    if failures.len() > MAX_NAMED {
+        names.push(format!("and {} more", failures.len() - MAX_NAMED));
+    }
+    Some(Cause::of_cluster(&SPILL_DISK, format!("{}: {}", names.join(", "), notice.text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use streamkeeper_coordination::jobs::Job;
+    use streamkeeper_dataflow::notice::{Kind, Notice};
+    use streamkeeper_dataflow::spill::Spilled;
+
+    use super::*;
+    use crate::jobmanager::view::of_documents;
+
+    fn failure() -> String {
+        let mut spilled = Spilled::new(Path::new("/dev/null/spill"), false);
+        spilled.add(0, 1, 0, |rows| rows.push(1, b"a")).expect_err("it is no directory").to_string()
+    }
+
+    /// A job that was submitted at 1 s, and has warned at `at`.
+    fn job(id: &str, text: String, at: i64) -> JobView {
+        let mut job = JobView { submitted_ms: 1_000, ..of_documents(id, &Job::default()) };
+        let notice = Notice { source: 1, kind: Kind::Warning, text, times: 1, rows: 0 };
+        Arc::make_mut(&mut job.notices).add(&notice, at);
+        job
+    }
+
+    #[test]
+    fn failed_spills_raise_one_alert_that_names_the_directory_and_ends() {
+        let jobs = [job("a", failure(), 2_000), job("b", "other".into(), 2_000), job("c", failure(), 3_000)];
+        let text =
+            look(&jobs, 0, &Settings::default(), 4_000).and_then(|cause| cause.text).expect("an alert");
+        assert!(text.starts_with("job a, job c: ") && text.contains("/dev/null/spill"), "{text}");
+        assert_eq!(look(&jobs, 0, &Settings::default(), 93_000), None);
+    }
+
+    #[test]
+    fn a_leader_change_neither_raises_nor_ends_the_alert() {
+        let fires = |job: JobView, now| {
+            look(&[job], 500_000, &Settings::default(), now).map(|cause| cause.text.is_some())
+        };
+        assert_eq!(fires(job("a", "other".into(), 500_000), 500_000), Some(false), "not replayed yet");
+        assert_eq!(fires(job("a", failure(), 501_000), 520_000), Some(false), "it may be an old warning");
+        assert_eq!(fires(job("a", failure(), 501_000), 600_000), None);
+        assert_eq!(fires(job("a", failure(), 520_000), 521_000), Some(true));
+    }
+}
