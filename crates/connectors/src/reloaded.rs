@@ -1,6 +1,7 @@
 //! Lookups in tables that do not tell what changes: a thread reads the whole table anew every so often, and tells the difference.
 //!
-//! Invariant: what was told so far adds up to the table as it was last read.
+//! Invariant: what was told so far adds up to the table as it was last read. The thread's copy of the table is
+//! charged to the state memory.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -12,9 +13,11 @@ use std::time::{Duration, Instant};
 use arrow::array::{Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
-use arrow::row::{OwnedRow, RowConverter, SortField};
+use arrow::row::{RowConverter, SortField};
+use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Assignment, Poll, Source};
+use streamkeeper_dataflow::spill::memory::{MemoryShare, table_bytes};
 use streamkeeper_dataflow::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
@@ -25,6 +28,12 @@ use crate::options::Options;
 use crate::table::{ROW_KIND_COLUMN, ScanRequest, TableDescriptor, create_source};
 
 pub(crate) const RELOAD: &str = "lookup.full-cache.periodic-reload.interval";
+
+/// Rows are compared and sent in batches of about this size, so that those in flight take little memory.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// What the allocator takes for each row beside its bytes.
+const ROW_OVERHEAD_BYTES: usize = 16;
 
 /// For connectors with [`Lookup::Reads`](crate::connector::Lookup::Reads). A copy of the whole table does all that the ignored ones are for.
 pub(crate) const OPTIONS: &[Declared] = &[
@@ -72,9 +81,13 @@ impl LookupSource for Reloaded {
         let (source, waker, interval) = (self.source.clone(), Arc::clone(&context.waker), self.interval);
         let is_gone = Arc::new(AtomicBool::new(false));
         let (of_thread, name) = (is_gone.clone(), self.name.clone());
+        let memory = Arc::clone(&context.memory);
         let read = move || {
             // The table's reader has this thread to itself.
-            let (context, mut known) = (OperatorContext::detached("lookup", 0, 1), Known::default());
+            let (context, mut known) = (
+                OperatorContext::detached("lookup", 0, 1),
+                Known::new(name.clone(), MemoryShare::new(memory)),
+            );
             let (mut is_complete, mut is_newest) = (false, true);
             while !of_thread.load(Ordering::Relaxed) {
                 let has_told = Cell::new(false);
@@ -123,14 +136,27 @@ enum Told {
 }
 
 /// The rows that were told, with how often each is there.
-#[derive(Default)]
 struct Known {
-    rows: HashMap<OwnedRow, u32>,
+    table: String,
+    rows: HashMap<Box<[u8]>, Counts>,
+    /// The memory that the keys of `rows` take.
+    row_bytes: usize,
     /// Once there was a row.
     shape: Option<(SchemaRef, RowConverter)>,
+    share: MemoryShare,
+}
+
+/// How often a row was sent, and how often the current reload has read it.
+struct Counts {
+    sent: u32,
+    read: u32,
 }
 
 impl Known {
+    fn new(table: String, share: MemoryShare) -> Self {
+        Self { table, rows: HashMap::new(), row_bytes: 0, shape: None, share }
+    }
+
     /// Reads the table, and tells new rows at once and in the end those that are gone.
     fn reload(
         &mut self,
@@ -139,18 +165,22 @@ impl Known {
         tell: &dyn Fn(Told) -> bool,
     ) -> OperatorResult<()> {
         let (mut enumerator, mut reader) = (source.enumerator(1, None)?, source.reader(context)?);
-        // How often each row has come this time.
-        let mut seen: HashMap<OwnedRow, u32> = HashMap::new();
+        self.rows.values_mut().for_each(|counts| counts.read = 0);
         loop {
             while let Some(split) = reader.found() {
                 reader.add_split(split)?;
             }
             match reader.poll(SystemClock.now_ms())? {
                 Poll::Batch { batch, .. } => {
-                    let new = self.new_rows(&batch, &mut seen)?;
-                    if !new.is_empty() {
-                        let added = take_record_batch(&batch, &UInt32Array::from(new))?;
-                        if !tell(Told::Changes(with_kind(&added, 0)?)) {
+                    let (rows, bytes) = (batch.num_rows(), batch.num_bytes());
+                    let step = (rows * BATCH_BYTES / bytes.max(1)).max(1);
+                    for start in (0..rows).step_by(step) {
+                        let part = batch.slice(start, step.min(rows - start));
+                        self.charge(part.num_rows(), bytes)?;
+                        let new = UInt32Array::from(self.new_rows(&part)?);
+                        if !new.is_empty()
+                            && !tell(Told::Changes(with_kind(&take_record_batch(&part, &new)?, 0)?))
+                        {
                             return Ok(());
                         }
                     }
@@ -163,26 +193,53 @@ impl Known {
                 Poll::SplitEnd(_) => {}
             }
         }
-        let mut gone = Vec::new();
-        self.rows.retain(|row, count| {
-            let there = seen.get(row).copied().unwrap_or(0);
-            (there..*count).for_each(|_| gone.push(row.clone()));
-            *count = there;
-            there > 0
-        });
-        if let (Some((schema, converter)), false) = (&self.shape, gone.is_empty()) {
-            let columns = converter.convert_rows(gone.iter().map(OwnedRow::row))?;
-            tell(Told::Changes(with_kind(&RecordBatch::try_new(schema.clone(), columns)?, 3)?));
+        self.send_deletions(tell)?;
+        self.charge(0, 0)
+    }
+
+    /// Sends the rows that the last reload has not read, and drops them.
+    fn send_deletions(&mut self, tell: &dyn Fn(Told) -> bool) -> OperatorResult<()> {
+        let Some((schema, converter)) = &self.shape else { return Ok(()) };
+        let parser = converter.parser();
+        let deletions =
+            self.rows.iter().flat_map(|(row, counts)| (counts.read..counts.sent).map(move |_| row));
+        let mut deletions = deletions.peekable();
+        while deletions.peek().is_some() {
+            let (mut rows, mut bytes) = (Vec::new(), 0);
+            while let Some(row) = deletions.next_if(|_| bytes < BATCH_BYTES) {
+                bytes += row.len() + ROW_OVERHEAD_BYTES;
+                rows.push(parser.parse(row));
+            }
+            let batch = RecordBatch::try_new(schema.clone(), converter.convert_rows(rows)?)?;
+            if !tell(Told::Changes(with_kind(&batch, 3)?)) {
+                break;
+            }
         }
+        self.rows.retain(|_, counts| {
+            counts.sent = counts.read;
+            counts.read > 0
+        });
+        self.row_bytes = self.rows.keys().map(|row| row.len() + ROW_OVERHEAD_BYTES).sum();
         Ok(())
     }
 
+    /// Charges the copy, and checks that there is room for `more` rows and the reader's next batch.
+    fn charge(&mut self, more: usize, batch_bytes: usize) -> OperatorResult<()> {
+        let table = self.rows.capacity() * size_of::<(Box<[u8]>, Counts)>();
+        let grown = table_bytes(table, self.rows.capacity(), self.rows.len() + more);
+        // The copy cannot spill, but operators make room for it.
+        self.share.is_too_large(self.row_bytes + grown + batch_bytes);
+        self.share.check_growth(grown - table + batch_bytes).map_err(|error| {
+            OperatorError::fatal(format!(
+                "a lookup join caches all of table `{}` in each subtask; look up fewer columns, or join without FOR \
+                 SYSTEM_TIME AS OF, which spills: {error}",
+                self.table
+            ))
+        })
+    }
+
     /// The rows of a batch that were not told, or less often than they have come now.
-    fn new_rows(
-        &mut self,
-        batch: &RecordBatch,
-        seen: &mut HashMap<OwnedRow, u32>,
-    ) -> OperatorResult<Vec<u32>> {
+    fn new_rows(&mut self, batch: &RecordBatch) -> OperatorResult<Vec<u32>> {
         if self.shape.is_none() {
             let types = batch.columns().iter().map(|column| SortField::new(column.data_type().clone()));
             self.shape = Some((batch.schema(), RowConverter::new(types.collect())?));
@@ -190,11 +247,15 @@ impl Known {
         let Some((_, converter)) = &self.shape else { return Ok(Vec::new()) };
         let mut new = Vec::new();
         for (at, row) in (0u32..).zip(converter.convert_columns(batch.columns())?.iter()) {
-            let count = seen.entry(row.owned()).or_default();
-            *count += 1;
-            let told = self.rows.entry(row.owned()).or_default();
-            if *told < *count {
-                *told += 1;
+            let Some(counts) = self.rows.get_mut(row.data()) else {
+                self.row_bytes += row.data().len() + ROW_OVERHEAD_BYTES;
+                self.rows.insert(row.data().into(), Counts { sent: 1, read: 1 });
+                new.push(at);
+                continue;
+            };
+            counts.read += 1;
+            if counts.sent < counts.read {
+                counts.sent += 1;
                 new.push(at);
             }
         }
@@ -255,5 +316,43 @@ impl LookupTable for Copied {
 
     fn is_complete(&self) -> bool {
         self.is_complete
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::{ArrayRef, AsArray, StringArray};
+    use streamkeeper_dataflow::spill::machine::Limit;
+    use streamkeeper_dataflow::spill::memory::StateMemory;
+
+    use super::*;
+
+    fn batch(values: &[&str]) -> RecordBatch {
+        RecordBatch::try_from_iter([("v", Arc::new(StringArray::from(values.to_vec())) as ArrayRef)]).unwrap()
+    }
+
+    #[test]
+    fn the_copy_is_charged_until_its_rows_are_deleted_and_fails_the_job_when_memory_is_gone() {
+        let exhausted = || Some(Limit { all: 1 << 30, free: 0 });
+        let memory = Arc::new(StateMemory::new(1 << 20, std::env::temp_dir()).on(exhausted));
+        let mut known = Known::new("rates".into(), MemoryShare::new(memory.clone()));
+        let wide = "x".repeat(5 << 20);
+        assert_eq!(known.new_rows(&batch(&["a", &wide, "a"])).unwrap(), [0, 1, 2]);
+        let error = known.charge(0, 0).unwrap_err();
+        assert!(!error.is_recoverable() && error.to_string().contains("all of table `rates`"), "{error}");
+
+        known.rows.values_mut().for_each(|counts| counts.read = 0);
+        assert_eq!(known.new_rows(&batch(&["a", "b"])).unwrap(), [1]);
+        let deleted = RefCell::new(Vec::new());
+        let collect = |told| {
+            let Told::Changes(rows) = told else { return false };
+            deleted.borrow_mut().extend(rows.column(0).as_string::<i32>().iter().flatten().map(str::len));
+            true
+        };
+        known.send_deletions(&collect).unwrap();
+        deleted.borrow_mut().sort_unstable();
+        assert_eq!(deleted.into_inner(), [1, wide.len()]);
+        known.charge(0, 0).unwrap();
+        assert!((1..1000).contains(&memory.used()), "{} bytes", memory.used());
     }
 }
