@@ -13,10 +13,12 @@ use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
 
+use super::account::{Footprint, SqlOperator};
+
 /// How often an operator that has seen rows is told the time.
 const TICK_MS: i64 = 50;
 
-type BoxedOperator = Box<dyn Operator<RecordBatch, RecordBatch>>;
+type BoxedOperator = Box<dyn SqlOperator>;
 
 /// Tells an operator the clock's time.
 pub(crate) struct ByClock {
@@ -39,6 +41,12 @@ impl ByClock {
     fn reach(&mut self, now: Timestamp) -> Timestamp {
         self.now = self.now.max(now);
         self.now
+    }
+}
+
+impl SqlOperator for ByClock {
+    fn footprint(&self) -> Footprint<'_> {
+        self.inner.footprint()
     }
 }
 

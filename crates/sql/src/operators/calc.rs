@@ -16,6 +16,7 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::ROW_KIND;
+use super::account::{Footprint, SqlOperator};
 use super::spec::CalcSpec;
 use crate::batch_size::array_bytes;
 use crate::expr::budget::{Slicer, charge_growth};
@@ -103,6 +104,12 @@ impl Calc {
         }
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         Ok(RecordBatch::try_new_with_options(Arc::clone(&self.schema), columns, &options)?)
+    }
+}
+
+impl SqlOperator for Calc {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
     }
 }
 

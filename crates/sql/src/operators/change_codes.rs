@@ -9,6 +9,7 @@ use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
 
 /// A text for each row kind.
@@ -25,6 +26,12 @@ impl FromCodes {
     /// Gives rows with the columns `output`, which are those of the input but `column`, and with their kinds if `changelog`.
     pub(crate) fn new(output: &[Field], column: usize, codes: Codes, changelog: bool) -> Self {
         Self { schema: changelog_schema(output, changelog), column, codes }
+    }
+}
+
+impl SqlOperator for FromCodes {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
     }
 }
 
@@ -68,6 +75,12 @@ impl ToCodes {
     /// Gives rows with the columns `output`, of which the first is for the code.
     pub(crate) fn new(output: &[Field], codes: Codes) -> Self {
         Self { schema: changelog_schema(output, false), codes }
+    }
+}
+
+impl SqlOperator for ToCodes {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
     }
 }
 

@@ -8,6 +8,7 @@ use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 
+use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
 
 /// Gives each row the kind of a new one.
@@ -17,6 +18,12 @@ impl Inserts {
     /// For rows of these columns.
     pub(crate) fn new(columns: &[Field]) -> Self {
         Self(changelog_schema(columns, true))
+    }
+}
+
+impl SqlOperator for Inserts {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
     }
 }
 

@@ -63,6 +63,17 @@ impl Materialized {
         self.rows == 0
     }
 
+    /// About how much memory the rows and their index take.
+    pub(crate) fn bytes(&self) -> usize {
+        let positions = (self.places.capacity() + self.vacant.capacity()) * size_of::<u64>();
+        self.held.bytes() + positions + self.owed.capacity() * size_of::<(u128, usize)>()
+    }
+
+    /// Whether a retraction is waiting for the row that it cancels.
+    pub(crate) fn has_early_retractions(&self) -> bool {
+        !self.owed.is_empty()
+    }
+
     /// Applies the changes of a batch: all are new rows if there is no row kind behind the columns.
     ///
     /// # Errors

@@ -3,14 +3,18 @@
 //! Every operator is built as `X::new(spec)` and is an `Operator<RecordBatch, RecordBatch>`. Keyed operators get their
 //! input already partitioned by the hash of their key columns, and write their state by key group.
 //!
+//! Every operator declares its memory through [`account`], or the planner cannot use it.
+//!
 //! A changelog carries its row kinds in a last column named [`ROW_KIND`] (`Int8`: 0 `+I`, 1 `-U`, 2 `+U`, 3 `-D`, as in
 //! Flink's `RowKind`); an insert-only stream has no such column. Indices never count it.
 
+pub(crate) mod account;
 pub mod aggregate;
 pub(crate) mod by_clock;
 pub mod calc;
 pub(crate) mod change_codes;
 pub mod conflict;
+mod external_sort;
 pub mod first_rows;
 pub mod group_aggregate;
 mod group_rows;
@@ -23,9 +27,11 @@ pub mod keys;
 pub mod match_recognize;
 pub mod materialized;
 pub mod materialized_table;
+mod net_rows;
 pub mod normalize;
 mod open_windows;
 pub mod over;
+mod parts;
 pub(crate) mod predict;
 pub(crate) mod project;
 pub mod rank;

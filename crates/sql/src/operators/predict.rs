@@ -12,11 +12,14 @@ use arrow::array::{Array, AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::SchemaRef;
 use streamkeeper_connectors::openai::{Asked, Asker, Model, Reply};
+use streamkeeper_dataflow::batch::Rows as _;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::account::{Footprint, SqlOperator};
 
 /// Name and form of the state.
 const USED: (&str, &str) = ("usedTokens", "u64");
@@ -215,6 +218,12 @@ impl Predict {
             }
         }
         Ok(())
+    }
+}
+
+impl SqlOperator for Predict {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Resident(self.waiting.iter().map(|waiting| waiting.rows.num_bytes()).sum())
     }
 }
 

@@ -4,10 +4,18 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 
+use super::account::{Footprint, SqlOperator};
+
 /// Passes the columns at these positions on.
 #[derive(Debug, Clone)]
 pub(crate) struct Project {
     pub(crate) columns: Vec<usize>,
+}
+
+impl SqlOperator for Project {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
+    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for Project {

@@ -14,6 +14,8 @@ use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::account::{Footprint, SqlOperator};
+
 /// `table.exec.sink.not-null-enforcer`: what becomes of a row with NULL in a NOT NULL column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum NotNullEnforcer {
@@ -157,6 +159,12 @@ impl Limit {
             }));
         }
         Arc::new(fitted.finish())
+    }
+}
+
+impl SqlOperator for ConstraintEnforcer {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
     }
 }
 

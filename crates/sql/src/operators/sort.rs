@@ -1,35 +1,32 @@
 //! ORDER BY, OFFSET and FETCH of a whole result.
 //!
 //! Invariants: what is emitted is never taken back, so rows that might still change, or be preceded by others, are held until the input has
-//! ended; event time waits with them. With a FETCH, no more than twice the rows that can be among the first are held of an input that takes
-//! none back.
+//! ended; event time waits with them. Held rows spill when memory is short.
 
 use std::sync::Arc;
 
 use arrow::array::{BooleanArray, RecordBatch};
-use arrow::compute::{SortOptions, filter_record_batch, interleave_record_batch};
-use arrow::row::{RowConverter, SortField};
+use arrow::compute::filter_record_batch;
 use streamkeeper_connectors::schema::Field;
-use streamkeeper_dataflow::batch::Rows;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
-use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore};
+use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore, captured_parts};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::join::{captured, fingerprint, millis};
-use super::materialized::Materialized;
+use super::account::{Footprint, SqlOperator};
+use super::external_sort::{ExternalSort, event_times};
+use super::join::fingerprint;
+use super::keys::HashKeys;
+use super::net_rows::NetRows;
 use super::spec::SortKey;
 
 const ROWS: &str = "sort";
 const PASSED: (&str, &str) = ("passed", "BIGINT");
-const OUTPUT_ROWS: usize = 8192;
-/// What a row takes beside itself while all are put in order, if its key is a number.
-const SORTING_BYTES: usize = 56;
 
 /// What [`Sort`] does.
 #[derive(Debug, Clone)]
@@ -48,31 +45,67 @@ pub struct SortSpec {
     pub by_time: bool,
 }
 
+impl SortSpec {
+    /// The position after the last row that is emitted.
+    fn end(&self) -> Option<u64> {
+        self.fetch.map(|fetch| self.offset.saturating_add(fetch))
+    }
+
+    /// Emits the rows of a batch that OFFSET and FETCH select. `passed` counts the rows before the batch.
+    fn emit_selected(
+        &self,
+        batch: &RecordBatch,
+        passed: &mut u64,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        let first = *passed;
+        *passed = first.saturating_add(batch.num_rows() as u64);
+        let from = self.offset.clamp(first, *passed);
+        let to = self.end().unwrap_or(u64::MAX).clamp(from, *passed);
+        if from < to {
+            out.emit(batch.slice((from - first) as usize, (to - from) as usize))?;
+        }
+        Ok(())
+    }
+}
+
 /// Orders rows.
 pub struct Sort {
     spec: SortSpec,
-    held: Held,
+    /// `None`: rows need not wait for others.
+    buffer: Option<Buffer>,
     /// Rows that came, where they are not held.
     passed: u64,
     watermark: Timestamp,
     share: KeyedShare,
     metrics: Arc<TaskMetrics>,
-    memory: Option<MemoryShare>,
 }
 
-enum Held {
-    Rows {
-        batches: Vec<RecordBatch>,
-        rows: usize,
-        /// Rows that were left when it was last thinned out.
-        kept: usize,
-    },
-    Changes(Box<Materialized>),
+enum Buffer {
+    Rows(Box<ExternalSort>),
+    Changes(Box<NetRows>),
 }
 
-impl Held {
-    fn nothing() -> Self {
-        Self::Rows { batches: Vec::new(), rows: 0, kept: 0 }
+impl Buffer {
+    fn new(spec: &SortSpec, context: &OperatorContext) -> OperatorResult<Option<Self>> {
+        if spec.order.is_empty() && !spec.changelog {
+            return Ok(None);
+        }
+        let share = MemoryShare::new(context.memory.clone());
+        if spec.changelog {
+            let changes = NetRows::new(share, &spec.input, &spec.order, spec.end())?;
+            return Ok(Some(Self::Changes(Box::new(changes))));
+        }
+        let sort = ExternalSort::new(share, spec.order.clone());
+        let sort = if spec.by_time { sort.by_event_time() } else { sort.with_limit(spec.end()) };
+        Ok(Some(Self::Rows(Box::new(sort))))
+    }
+
+    fn push(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        match self {
+            Self::Rows(rows) => rows.push(batch),
+            Self::Changes(changes) => changes.push(&batch),
+        }
     }
 }
 
@@ -81,151 +114,35 @@ impl Sort {
     pub fn new(spec: SortSpec) -> Self {
         Self {
             spec,
-            held: Held::nothing(),
+            buffer: None,
             passed: 0,
             watermark: MIN_WATERMARK,
             share: KeyedShare::default(),
             metrics: Arc::default(),
-            memory: None,
         }
     }
 
-    /// Rows need not wait for others.
-    fn passes(&self) -> bool {
-        self.spec.order.is_empty() && !self.spec.changelog
-    }
-
-    /// The place behind the last row that is emitted.
-    fn end(&self) -> Option<u64> {
-        self.spec.fetch.map(|fetch| self.spec.offset.saturating_add(fetch))
-    }
-
-    fn pass(&mut self, batch: &RecordBatch, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let (first, rows) = (self.passed, batch.num_rows() as u64);
-        self.passed = first.saturating_add(rows);
-        let from = self.spec.offset.clamp(first, self.passed);
-        let to = self.end().unwrap_or(u64::MAX).clamp(from, self.passed);
-        if from < to {
-            out.emit(batch.slice((from - first) as usize, (to - from) as usize))?;
+    /// Emits all held rows; of a sort by event time, those up to `watermark`.
+    fn emit(&mut self, watermark: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        let mut passed = 0;
+        let mut emit = |batch: RecordBatch| self.spec.emit_selected(&batch, &mut passed, out);
+        match &mut self.buffer {
+            None => Ok(()),
+            Some(Buffer::Rows(rows)) => rows.drain(watermark, &mut emit),
+            Some(Buffer::Changes(changes)) => changes.drain(&mut emit),
         }
-        Ok(())
     }
 
-    fn hold(&mut self, batch: RecordBatch) -> OperatorResult<()> {
-        let end = self.end().map(|end| usize::try_from(end).unwrap_or(usize::MAX));
-        let row_bytes = batch.num_bytes().div_ceil(batch.num_rows().max(1));
-        match &mut self.held {
-            Held::Changes(changes) => changes.apply(&batch)?,
-            Held::Rows { batches, rows, kept } => {
-                *rows += batch.num_rows();
-                batches.push(batch);
-                if end.is_some() && *rows > kept.saturating_mul(2).saturating_add(OUTPUT_ROWS) {
-                    let first = in_order(&self.spec.order, batches, end)?;
-                    *batches = chunks(batches, &first).collect::<OperatorResult<_>>()?;
-                    (*rows, *kept) = (first.len(), first.len());
-                }
-            }
+    /// Drops and counts the rows at or before the watermark.
+    fn drop_late(&self, batch: RecordBatch) -> OperatorResult<RecordBatch> {
+        let times = event_times(&batch, self.spec.order.first().map_or(0, |key| key.column))?;
+        let is_in_time: BooleanArray = times.into_iter().map(|time| Some(time > self.watermark)).collect();
+        if is_in_time.false_count() == 0 {
+            return Ok(batch);
         }
-        let rows = match &self.held {
-            Held::Changes(changes) => changes.len(),
-            Held::Rows { rows, .. } => *rows,
-        };
-        let Some(memory) = &mut self.memory else { return Ok(()) };
-        // Nothing of it can go to disk, but others may make room.
-        memory.is_too_large(rows * row_bytes);
-        memory.check_growth(rows * SORTING_BYTES)
+        self.metrics.num_late_records_dropped.add(is_in_time.false_count() as u64);
+        Ok(filter_record_batch(&batch, &is_in_time)?)
     }
-
-    /// Emits all that is held.
-    fn emit(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        let batches = match std::mem::replace(&mut self.held, Held::nothing()) {
-            Held::Rows { batches, .. } => batches,
-            Held::Changes(changes) => {
-                let rows = changes.in_order();
-                rows.chunks(OUTPUT_ROWS).map(|rows| changes.gather(rows)).collect::<OperatorResult<_>>()?
-            }
-        };
-        let end = self.end().map(|end| usize::try_from(end).unwrap_or(usize::MAX));
-        let places = in_order(&self.spec.order, &batches, end)?;
-        let offset = usize::try_from(self.spec.offset).unwrap_or(usize::MAX).min(places.len());
-        chunks(&batches, &places[offset..]).try_for_each(|rows| out.emit(rows?))
-    }
-
-    /// Emits the rows up to the watermark.
-    fn emit_until(&mut self, watermark: Timestamp, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.watermark = watermark;
-        let Held::Rows { batches, rows, .. } = &mut self.held else { return Ok(()) };
-        let (mut due, mut rest) = (Vec::new(), Vec::new());
-        for batch in batches.drain(..) {
-            let is_due = reached(&self.spec, &batch, watermark)?;
-            match is_due.true_count() {
-                0 => rest.push(batch),
-                count => {
-                    if count < batch.num_rows() {
-                        rest.push(filter_record_batch(&batch, &arrow::compute::not(&is_due)?)?);
-                    }
-                    due.push(filter_record_batch(&batch, &is_due)?);
-                }
-            }
-        }
-        *rows = rest.iter().map(RecordBatch::num_rows).sum();
-        *batches = rest;
-        let places = in_order(&self.spec.order, &due, None)?;
-        chunks(&due, &places).try_for_each(|rows| out.emit(rows?))
-    }
-}
-
-/// Of each row, whether its time is at or before the watermark.
-fn reached(spec: &SortSpec, batch: &RecordBatch, watermark: Timestamp) -> OperatorResult<BooleanArray> {
-    let time = spec.order.first().map_or(0, |key| key.column);
-    let times = millis(batch.column(time), "The event time of a row that is sorted by it")?;
-    Ok(times.into_iter().map(|time| Some(time <= watermark)).collect())
-}
-
-/// Batch and row of the first `end` rows in their order; equal ones in that of their arrival.
-fn in_order(
-    order: &[SortKey],
-    batches: &[RecordBatch],
-    end: Option<usize>,
-) -> OperatorResult<Vec<(usize, usize)>> {
-    let all =
-        batches.iter().enumerate().flat_map(|(at, batch)| (0..batch.num_rows()).map(move |row| (at, row)));
-    let Some(first) = batches.first().filter(|_| !order.is_empty()) else {
-        return Ok(all.take(end.unwrap_or(usize::MAX)).collect());
-    };
-    let fields = order.iter().map(|key| {
-        let options = SortOptions { descending: key.descending, nulls_first: key.nulls_first };
-        SortField::new_with_options(first.column(key.column).data_type().clone(), options)
-    });
-    let converter = RowConverter::new(fields.collect())?;
-    let mut encoded = converter.empty_rows(0, 0);
-    for batch in batches {
-        let keys: Vec<_> = order.iter().map(|key| batch.column(key.column).clone()).collect();
-        converter.append(&mut encoded, &keys)?;
-    }
-    let count = u32::try_from(encoded.num_rows()).map_err(|_| {
-        OperatorError::fatal("there are more than 4 billion rows to sort; filter or aggregate them first")
-    })?;
-    let places: Vec<(usize, usize)> = all.collect();
-    let mut rows: Vec<u32> = (0..count).collect();
-    let compare = |a: &u32, b: &u32| encoded.row(*a as usize).cmp(&encoded.row(*b as usize)).then(a.cmp(b));
-    if let Some(end) = end.filter(|end| *end < rows.len()) {
-        if end > 0 {
-            rows.select_nth_unstable_by(end - 1, compare);
-        }
-        rows.truncate(end);
-    }
-    rows.sort_unstable_by(compare);
-    Ok(rows.into_iter().map(|row| places[row as usize]).collect())
-}
-
-/// The rows at these places, as batches of a usual size.
-fn chunks<'a>(
-    batches: &'a [RecordBatch],
-    places: &'a [(usize, usize)],
-) -> impl Iterator<Item = OperatorResult<RecordBatch>> + 'a {
-    let sources: Vec<&RecordBatch> = batches.iter().collect();
-    places.chunks(OUTPUT_ROWS).map(move |places| Ok(interleave_record_batch(&sources, places)?))
 }
 
 impl KeyedStore for Sort {
@@ -234,8 +151,9 @@ impl KeyedStore for Sort {
     }
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
-        for batch in restored.rows(ROWS, &fingerprint(&self.spec.input, &[]))? {
-            self.hold(batch?)?;
+        let mut batches = restored.rows(ROWS, &fingerprint(&self.spec.input, &[]))?;
+        if let Some(buffer) = &mut self.buffer {
+            batches.try_for_each(|batch| buffer.push(batch?))?;
         }
         for frame in restored.keyed(PASSED.0, PASSED.1)? {
             let (_, bytes) = &frame?;
@@ -249,10 +167,11 @@ impl KeyedStore for Sort {
 
     fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
         let (fingerprint, passed) = (fingerprint(&self.spec.input, &[]), self.passed);
-        let rows = match &self.held {
-            Held::Rows { batches, .. } => captured(ROWS, fingerprint, &[], batches.clone()),
-            Held::Changes(changes) => captured(ROWS, fingerprint, &[], changes.capture()),
-        };
+        let rows = self.buffer.as_ref().map(|buffer| match buffer {
+            Buffer::Rows(rows) => rows.snapshot(),
+            Buffer::Changes(changes) => changes.snapshot(),
+        });
+        let rows = rows.map(|rows| captured_parts(ROWS, fingerprint, HashKeys::new(Vec::new()), rows));
         let count: Captured = Box::new(move |writer, max_parallelism| {
             if passed > 0 {
                 // Rows without a key have this hash.
@@ -261,7 +180,7 @@ impl KeyedStore for Sort {
             }
             Ok(())
         });
-        Ok(vec![rows, count])
+        Ok(rows.into_iter().chain([count]).collect())
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -269,33 +188,33 @@ impl KeyedStore for Sort {
     }
 }
 
+impl SqlOperator for Sort {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.buffer.as_ref().map(|buffer| match buffer {
+            Buffer::Rows(rows) => rows.share(),
+            Buffer::Changes(changes) => changes.share(),
+        }))
+    }
+}
+
 impl Operator<RecordBatch, RecordBatch> for Sort {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         self.metrics = Arc::clone(&context.metrics);
-        self.memory = (!self.passes()).then(|| MemoryShare::new(context.memory.clone()));
-        if self.spec.changelog {
-            self.held = Held::Changes(Box::new(Materialized::new(&self.spec.input)?));
-        }
+        self.buffer = Buffer::new(&self.spec, context)?;
         KeyedShare::open(self, context)
     }
 
     fn on_batch(
         &mut self,
         _input: usize,
-        mut batch: RecordBatch,
+        batch: RecordBatch,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        if self.passes() {
-            return self.pass(&batch, out);
+        let batch = if self.spec.by_time { self.drop_late(batch)? } else { batch };
+        match &mut self.buffer {
+            Some(buffer) => buffer.push(batch),
+            None => self.spec.emit_selected(&batch, &mut self.passed, out),
         }
-        if self.spec.by_time {
-            let late = reached(&self.spec, &batch, self.watermark)?;
-            if late.true_count() > 0 {
-                self.metrics.num_late_records_dropped.add(late.true_count() as u64);
-                batch = filter_record_batch(&batch, &arrow::compute::not(&late)?)?;
-            }
-        }
-        self.hold(batch)
     }
 
     fn on_watermark(
@@ -305,18 +224,19 @@ impl Operator<RecordBatch, RecordBatch> for Sort {
     ) -> OperatorResult<Timestamp> {
         let is_limit = self.spec.offset > 0 || self.spec.fetch.is_some();
         if self.spec.by_time {
-            self.emit_until(watermark, out)?;
-        } else if !(self.passes() && is_limit) {
+            self.watermark = watermark;
+            self.emit(watermark, out)?;
+        } else if self.buffer.is_some() || !is_limit {
             if watermark < MAX_WATERMARK {
                 return Ok(MIN_WATERMARK);
             }
-            self.emit(out)?;
+            self.emit(watermark, out)?;
         }
         Ok(watermark)
     }
 
     fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
-        self.emit(out)
+        self.emit(MAX_WATERMARK, out)
     }
 
     fn snapshot(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {

@@ -13,6 +13,7 @@ use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::account::{Footprint, SqlOperator};
 use super::calc::{changelog_schema, failed, missing_row_kind};
 use super::spec::UnnestSpec;
 use crate::batch_size::{self, row_bytes, widest_row};
@@ -179,6 +180,12 @@ impl Collections {
 
     fn count(&self, element: usize) -> i32 {
         self.counts.as_ref().map_or(1, |counts| counts.value(element).max(0))
+    }
+}
+
+impl SqlOperator for Unnest {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::Stateless
     }
 }
 

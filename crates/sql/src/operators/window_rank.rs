@@ -19,6 +19,7 @@ use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
+use super::account::{Footprint, SqlOperator};
 use super::join::fingerprint;
 use super::keys::{GroupTable, key_columns};
 use super::open_windows::OpenWindows;
@@ -205,6 +206,12 @@ impl KeyedStore for WindowRank {
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         Some(&mut self.windows.watermark)
+    }
+}
+
+impl SqlOperator for WindowRank {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.room.as_ref().map(Room::share))
     }
 }
 

@@ -14,21 +14,25 @@ use streamkeeper_dataflow::key_group::{KeptKeyGroups, KeySelector};
 use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
-use streamkeeper_dataflow::spill::{RowBytes, Spilled, place};
-use streamkeeper_dataflow::store::{Captured, Spill, captured_spilled};
+use streamkeeper_dataflow::spill::{RowBytes, Snapshot, Spilled, place};
+use streamkeeper_dataflow::store::{Captured, Parts, Spill, captured_parts, captured_spilled};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::join::{captured, retain_rows};
 use super::keyed::tell_of_disk;
 use super::keys::HashKeys;
+use super::parts::{SMALL_SPILL_BYTES, coalesced};
 
 /// Batches of one input that a window holds before they are merged, and rows of each that need not be.
 const UNMERGED_BATCHES: usize = 64;
 const LARGE_ROWS: usize = 8192;
 
-/// Rows that are encoded or decoded together.
+/// Rows that are spilled together, as one run.
+const RUN_BYTES: usize = 32 << 20;
+
+/// Spilled rows that are decoded together when their window closes.
 const PART_ROWS: usize = 1 << 17;
-const PART_BYTES: usize = 64 << 20;
+const PART_BYTES: usize = 8 << 20;
 
 /// Rows that could not be put on disk stay in memory, and are put there no sooner than after this.
 const PAUSE: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
@@ -46,8 +50,9 @@ pub(crate) struct Input {
 pub(crate) struct Room {
     format: Arc<Format>,
     max_parallelism: u16,
-    /// `None`: their rows cannot be parted by key, and stay in memory.
-    share: Option<MemoryShare>,
+    share: MemoryShare,
+    /// False: a window's rows are needed all at once, so they are charged but never spilled.
+    by_key: bool,
 }
 
 /// How rows are written: the number of the input, that of the row, and the row itself.
@@ -62,25 +67,25 @@ impl Room {
             Ok((input, converter))
         };
         let inputs = inputs.into_iter().map(with_converter).collect::<OperatorResult<_>>()?;
-        let share = by_key.then(|| MemoryShare::new(context.memory.clone()));
-        Ok(Self { format: Arc::new(Format(inputs)), max_parallelism: context.max_parallelism, share })
+        let share = MemoryShare::new(context.memory.clone());
+        Ok(Self { format: Arc::new(Format(inputs)), max_parallelism: context.max_parallelism, share, by_key })
+    }
+
+    /// The account that all windows are part of.
+    pub(crate) fn share(&self) -> &MemoryShare {
+        &self.share
     }
 
     /// A window without rows.
     pub(crate) fn window(&self) -> WindowRows {
-        let share = self.share.as_ref().map(MemoryShare::beside);
-        let disk = share.map(|share| Disk {
-            spilled: Spilled::new(share.memory().directory(), false),
-            share,
-            next: 0,
-            rests_until: None,
-        });
+        let spilled = Spilled::new(self.share.memory().directory(), false);
+        let disk = Disk { share: self.share.beside(), spilled, next: 0, rests_until: None };
         WindowRows { batches: self.format.0.iter().map(|_| Vec::new()).collect(), bytes: 0, needed: 0, disk }
     }
 
     /// Whether the state of the process has more memory than it may.
     pub(crate) fn is_full(&self) -> bool {
-        self.share.as_ref().is_some_and(|share| share.memory().used() > share.memory().limit())
+        self.share.memory().used() > self.share.memory().limit()
     }
 
     /// All rows, for a checkpoint.
@@ -91,14 +96,20 @@ impl Room {
         let inputs = || self.format.0.iter().map(|(input, _)| input);
         let names: Vec<_> = inputs().map(|input| (input.state, input.fingerprint.clone())).collect();
         // What is on disk came first.
-        let on_disk = windows.clone().filter_map(|window| window.disk.as_ref()).map(|disk| &disk.spilled);
-        let on_disk = on_disk.filter(|spilled| !spilled.is_empty());
-        let mut all: Vec<Captured> = on_disk
+        let on_disk =
+            windows.clone().map(|window| &window.disk.spilled).filter(|spilled| !spilled.is_empty());
+        let (small, large): (Vec<_>, Vec<_>) =
+            on_disk.partition(|spilled| spilled.disk_bytes() < SMALL_SPILL_BYTES);
+        let mut all: Vec<Captured> = large
+            .into_iter()
             .map(|spilled| {
                 captured_spilled(names.clone(), spilled.snapshot(None), Stored(self.format.clone()))
             })
             .collect();
         for (at, input) in inputs().enumerate() {
+            let spilled = small.iter().map(|spilled| self.format.clone().rows(at, spilled.snapshot(None)));
+            let (keys, spilled) = (HashKeys::new(input.keys.clone()), coalesced(spilled.collect()));
+            all.push(captured_parts(input.state, input.fingerprint.clone(), keys, spilled));
             let rows = windows.clone().flat_map(|window| window.batches[at].iter().cloned());
             all.push(captured(input.state, input.fingerprint.clone(), &input.keys, rows));
         }
@@ -121,6 +132,20 @@ impl Spill for Stored {
 }
 
 impl Format {
+    /// The rows that a small window has spilled of one input, as a single batch.
+    fn rows(self: Arc<Self>, input: usize, spilled: Snapshot) -> Parts<RecordBatch> {
+        Box::new(move |emit| {
+            let mut rows = RowBytes::default();
+            spilled.read(|_, row| {
+                if let Some((_, row)) = row.split_first().filter(|(of, _)| usize::from(**of) == input) {
+                    rows.push(row);
+                }
+                Ok(())
+            })?;
+            if rows.is_empty() { Ok(()) } else { emit(self.decode(input, &rows)?) }
+        })
+    }
+
     /// Rows with their numbers, in the order of these.
     fn decode(&self, input: usize, rows: &RowBytes) -> OperatorResult<RecordBatch> {
         let (of, converter) = &self.0[input];
@@ -141,7 +166,7 @@ pub(crate) struct WindowRows {
     bytes: usize,
     /// For an operator that needs only some of them: how many there were when it last [replaced](Self::replace) them.
     pub(crate) needed: usize,
-    disk: Option<Disk>,
+    disk: Disk,
 }
 
 struct Disk {
@@ -190,7 +215,12 @@ impl WindowRows {
 
     /// Puts all rows on disk if there is no room for them.
     pub(crate) fn make_room(&mut self, room: &Room) -> OperatorResult<()> {
-        let Some(disk) = &mut self.disk else { return Ok(()) };
+        let disk = &mut self.disk;
+        if !room.by_key {
+            // Closing the window copies its rows.
+            disk.share.is_too_large(2 * self.bytes);
+            return disk.share.check_growth(self.bytes);
+        }
         let rests = disk.rests_until.is_some_and(|until| Instant::now() < until);
         if !disk.share.is_too_large(self.bytes) || rests {
             return disk.share.check_growth(0);
@@ -203,19 +233,19 @@ impl WindowRows {
                 return Err(error);
             }
             notice::warn(format_args!("{error}. It stays in memory until the disk takes it"));
-            self.disk.iter_mut().for_each(|disk| disk.rests_until = Some(Instant::now() + PAUSE));
+            self.disk.rests_until = Some(Instant::now() + PAUSE);
         }
         Ok(())
     }
 
     fn put_away(&mut self, room: &Room) -> OperatorResult<()> {
-        let Some(disk) = &mut self.disk else { return Ok(()) };
+        let disk = &mut self.disk;
         for (input, (of, converter)) in room.format.0.iter().enumerate() {
             while !self.batches[input].is_empty() {
                 let (mut places, mut encoded, mut hashes) = (Vec::new(), Vec::new(), Vec::new());
                 let mut bytes = 0;
                 for batch in &self.batches[input] {
-                    if bytes >= PART_BYTES {
+                    if bytes >= RUN_BYTES {
                         break;
                     }
                     bytes += batch.num_bytes();
@@ -254,7 +284,7 @@ impl WindowRows {
         room: &Room,
         mut give: impl FnMut(&[Vec<RecordBatch>]) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
-        if self.disk.as_ref().is_none_or(|disk| disk.spilled.is_empty()) {
+        if self.disk.spilled.is_empty() {
             return give(&self.batches);
         }
         // If the disk does not take the rest, that goes with the last part, which then has all.
@@ -272,9 +302,8 @@ impl WindowRows {
             };
             held.iter_mut().enumerate().map(part).collect::<OperatorResult<Vec<_>>>()
         };
-        let Some(disk) = &self.disk else { return Ok(()) };
         let mut last = None;
-        disk.spilled.snapshot(None).read(|place, row| {
+        self.disk.spilled.snapshot(None).read(|place, row| {
             let is_full = || {
                 held.iter().map(RowBytes::len).sum::<usize>() >= PART_ROWS
                     || held.iter().map(RowBytes::bytes).sum::<usize>() >= PART_BYTES
@@ -299,11 +328,7 @@ impl WindowRows {
             retain_rows(batches, &input.keys, kept)?;
         }
         self.bytes = self.batches.iter().flatten().map(Rows::num_bytes).sum();
-        let mut has_rows = self.batches.iter().any(|batches| !batches.is_empty());
-        if let Some(disk) = &mut self.disk {
-            disk.spilled.retain(kept.groups())?;
-            has_rows |= !disk.spilled.is_empty();
-        }
-        Ok(has_rows)
+        self.disk.spilled.retain(kept.groups())?;
+        Ok(!self.disk.spilled.is_empty() || self.batches.iter().any(|batches| !batches.is_empty()))
     }
 }

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, UInt32Array};
 use arrow::compute::{concat, take};
 use streamkeeper_dataflow::checkpoint::inherit::Meaning;
-use streamkeeper_dataflow::graph::OperatorNode;
-use streamkeeper_dataflow::operator::Operator;
 use streamkeeper_dataflow::queryable::TableName;
 
 use super::digest::{digest, fields_text};
+use super::node::BatchNode;
 use super::pushed::Listed;
-use super::stream::{BatchNode, Hash, Head, Stream};
+use super::stream::{Hash, Head, Stream};
 use super::{Builder, descriptor, fingerprint, meaning};
 use crate::catalog::materialized::{KEY, key_positions};
 use crate::error::{ErrorKind, SqlError};
+use crate::operators::account::SqlOperator;
 use crate::operators::materialized_table::{Follow, Keep, LookedUp, Reader, Reads, Shape, TableSource};
 use crate::plan::versions::row_key;
 use crate::plan::{Plan, Table, changelog};
@@ -79,7 +79,7 @@ fn keys(shape: &Shape, listed: &[Listed]) -> Option<Vec<ArrayRef>> {
 
 impl Builder<'_> {
     /// An operator whose state is these rows of a table, whatever query they come from or go to.
-    fn of_rows<O: Operator<arrow::array::RecordBatch, arrow::array::RecordBatch> + 'static>(
+    fn of_rows<O: SqlOperator + 'static>(
         &mut self,
         kind: &str,
         table: &Table,
@@ -93,7 +93,7 @@ impl Builder<'_> {
             uid.clone(),
             Meaning { ids: vec![fingerprint(&format!("{kind}\n{rows}"))], what, ..Meaning::default() },
         );
-        OperatorNode::new(uid, format!("{}[{kind}]", table.path[2]), Arc::new(move || Box::new(make())))
+        BatchNode::new(uid, format!("{}[{kind}]", table.path[2]), move || Box::new(make()))
     }
 
     /// Ends a stream in the table. `is_by_key`: its rows are in the subtasks of their keys already.

@@ -12,6 +12,7 @@ mod match_recognize;
 mod materialized;
 mod meaning;
 mod named_keys;
+mod node;
 mod operators;
 mod over;
 mod predict;
@@ -42,14 +43,14 @@ use streamkeeper_connectors::table::{
     sink_accepts,
 };
 use streamkeeper_connectors::warnings::Warnings;
-use streamkeeper_dataflow::graph::{JobGraph, OperatorNode, Port, Vertex};
-use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::graph::{JobGraph, Port, Vertex};
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_dataflow::source::WatermarkStrategy;
 
 use self::digest::{digest, table_text};
 use self::event_time::EventTimeUse;
 use self::in_order::Merging;
+use self::node::BatchNode;
 pub(crate) use self::sort::{keep_first_rows, reads_only_files, reads_only_moments};
 use self::stream::{Hash, Head, Stream};
 pub(crate) use self::values::one_split;
@@ -58,6 +59,7 @@ use crate::explain;
 use crate::expr::live::documents;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
+use crate::operators::account::SqlOperator;
 use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
 use crate::parser::OnConflict;
@@ -476,21 +478,17 @@ impl Builder<'_> {
         self.merging.note("ChangelogNormalize", &uid);
         let make = {
             let keys = keys.clone();
-            move || -> Box<dyn Operator<RecordBatch, RecordBatch>> {
-                Box::new(Normalize::new(fields.clone(), keys.clone(), ttl))
-            }
+            move || -> Box<dyn SqlOperator> { Box::new(Normalize::new(fields.clone(), keys.clone(), ttl)) }
         };
-        let node = OperatorNode::new(uid, "ChangelogNormalize", Arc::new(make));
+        let node = BatchNode::new(uid, "ChangelogNormalize", make);
         let stream = self.connect(vec![(stream, Hash(keys))], node);
         if count == width {
             return Ok(stream);
         }
         let columns: Vec<usize> = (0..width).chain([count]).collect();
         let uid = self.uid("Project", &digest(plan), &[&stream.uid]);
-        let make = move || -> Box<dyn Operator<RecordBatch, RecordBatch>> {
-            Box::new(Project { columns: columns.clone() })
-        };
-        Ok(self.chain(stream, OperatorNode::new(uid, "Project", Arc::new(make))))
+        let make = move || -> Box<dyn SqlOperator> { Box::new(Project { columns: columns.clone() }) };
+        Ok(self.chain(stream, BatchNode::new(uid, "Project", make)))
     }
 
     /// The columns of a stream that is in the graph.

@@ -8,12 +8,11 @@ use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::compute::concat;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::schema::to_arrow_schema;
-use streamkeeper_dataflow::graph::OperatorNode;
-use streamkeeper_dataflow::operator::Operator;
 
 use super::digest::digest;
 use super::join::{Strategy, classify};
-use super::stream::{BatchNode, Hash, Head, Stream};
+use super::node::BatchNode;
+use super::stream::{Hash, Head, Stream};
 use super::values::ValuesSource;
 use super::{Builder, meaning, pushed};
 use crate::error::{ErrorKind, SqlError};
@@ -21,6 +20,7 @@ use crate::explain;
 use crate::expr::live::documents;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{ColumnarValue, ScalarExpr};
+use crate::operators::account::SqlOperator;
 use crate::operators::by_clock::ByClock;
 use crate::operators::calc::Calc;
 use crate::operators::change_codes::{FromCodes, ToCodes};
@@ -36,7 +36,7 @@ use crate::operators::window_rank::WindowRank;
 use crate::plan::{Node, Plan, Window, WindowSource, all_columns, changelog, count_call, fields};
 use crate::zone::Zone;
 
-type BoxedOperator = Box<dyn Operator<RecordBatch, RecordBatch>>;
+type BoxedOperator = Box<dyn SqlOperator>;
 
 impl Builder<'_> {
     pub(super) fn operator(&mut self, plan: &Plan, need_before: bool) -> Result<Stream, SqlError> {
@@ -240,7 +240,7 @@ impl Builder<'_> {
         let meaning = meaning::of_operator(plan, kind, &self.inserts_into);
         self.graph.meanings.extend(meaning.map(|meaning| (uid.clone(), meaning)));
         self.graph.descriptions.insert(uid.clone(), meaning::description(plan));
-        OperatorNode::new(uid, kind, Arc::new(make))
+        BatchNode::new(uid, kind, make)
     }
 
     fn window_zone(&self, window: Option<Window>) -> Option<String> {
@@ -280,11 +280,10 @@ impl Builder<'_> {
             Box::new(LocalWindowAggregate::new(local_spec.clone()))
         });
         let spec = spec.clone();
-        let mut global =
+        let global =
             self.node(plan, "WindowAggregate", move || Box::new(WindowAggregate::of_groups(spec.clone())));
-        global.name = "GlobalWindowAggregate".to_owned();
         let stream = self.chain(stream, local);
-        self.connect(vec![(stream, Hash(keys))], global)
+        self.connect(vec![(stream, Hash(keys))], global.named("GlobalWindowAggregate"))
     }
 
     fn join(

@@ -6,14 +6,14 @@ use arrow::array::RecordBatch;
 use streamkeeper_connectors::table::{
     ChangelogSupport, SinkRequest, create_sink, needs_update_before, sink_accepts, sink_keys,
 };
-use streamkeeper_dataflow::graph::OperatorNode;
-use streamkeeper_dataflow::operator::Operator;
 use streamkeeper_dataflow::sink::Sink;
 
 use super::digest::{fields_text, table_text};
+use super::node::BatchNode;
 use super::stream::Hash;
 use super::{Builder, Collect, SinkPlan, materialized, meaning, metadata_column, refuse_updates};
 use crate::error::{ErrorKind, SqlError};
+use crate::operators::account::SqlOperator;
 use crate::operators::conflict::Conflicts;
 use crate::operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use crate::parser::OnConflict;
@@ -70,10 +70,10 @@ impl Builder<'_> {
             let not_null =
                 if self.config.drop_nulls { NotNullEnforcer::Drop } else { NotNullEnforcer::Error };
             let uid = self.uid("ConstraintEnforcer", &fields_text(&columns), &[&stream.uid]);
-            let make = move || -> Box<dyn Operator<RecordBatch, RecordBatch>> {
+            let make = move || -> Box<dyn SqlOperator> {
                 Box::new(ConstraintEnforcer::new(columns.clone(), not_null, TypeLengthEnforcer::Ignore))
             };
-            self.chain(stream, OperatorNode::new(uid, "ConstraintEnforcer", Arc::new(make)))
+            self.chain(stream, BatchNode::new(uid, "ConstraintEnforcer", make))
         } else {
             stream
         };
@@ -86,11 +86,11 @@ impl Builder<'_> {
             let (columns, keys) = (columns.clone(), descriptor.primary_key.clone());
             let make = {
                 let (keys, ttl) = (keys.clone(), self.config.ttl(None));
-                move || -> Box<dyn Operator<RecordBatch, RecordBatch>> {
+                move || -> Box<dyn SqlOperator> {
                     Box::new(Conflicts::new(&columns, &keys, does).with_ttl(ttl))
                 }
             };
-            let node = OperatorNode::new(uid, "SinkMaterializer", Arc::new(make));
+            let node = BatchNode::new(uid, "SinkMaterializer", make);
             stream = self.connect(vec![(stream, Hash(keys))], node);
         }
         if kept.is_some() {
@@ -117,7 +117,7 @@ impl Builder<'_> {
         };
         let name = format!("{}[{}]", sink.table.path[2], "Sink");
         self.graph.descriptions.insert(uid.clone(), format!("Sink(table=[{}])", sink.table.name()));
-        let node = streamkeeper_dataflow::sink::node(uid, name, connector);
+        let node = BatchNode::sink(uid, name, connector);
         if node.committer.is_some() {
             self.graph.meanings.insert(node.uid.clone(), meaning::of_sink(&sink.table, &sink.plan));
         }
@@ -131,7 +131,7 @@ impl Builder<'_> {
             Some(writers) => {
                 let uid = self.uid("Writer", &table_text(&sink.table), &[&stream.uid]);
                 self.graph.descriptions.insert(uid.clone(), format!("Writer(table=[{}])", sink.table.name()));
-                (OperatorNode::new(uid, format!("{}[Writer]", sink.table.path[2]), writers), Some(node))
+                (BatchNode::sink_writers(uid, format!("{}[Writer]", sink.table.path[2]), writers), Some(node))
             }
             None => (node, None),
         };

@@ -3,17 +3,16 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::graph::{Exchange, Input, OperatorNode, Port};
+use streamkeeper_dataflow::graph::{Exchange, Input, Port};
 use streamkeeper_dataflow::source::{Source, WatermarkStrategy};
 
 use super::Builder;
 use super::distribution::distribution;
 use super::named_keys::NamedKeys;
+use super::node::BatchNode;
 use crate::operators::keys::HashKeys;
 use crate::plan::Plan;
 use crate::plan::changelog::is_changelog;
-
-pub(crate) type BatchNode = OperatorNode<RecordBatch, RecordBatch>;
 
 /// What a chain begins with.
 pub(crate) enum Head {
@@ -62,13 +61,14 @@ impl Builder<'_> {
 
     /// Ends the chain: it becomes a vertex.
     pub(crate) fn close(&mut self, stream: Stream) -> Port<RecordBatch> {
+        let rest = stream.rest.into_iter().map(BatchNode::into_inner).collect();
         match stream.head {
             Head::Port(port) => port,
             Head::Source { name, uid, source, watermarks } => {
-                self.graph.add_source(name, uid, stream.parallelism, source, watermarks, stream.rest)
+                self.graph.add_source(name, uid, stream.parallelism, source, watermarks, rest)
             }
             Head::Operator { inputs, node } => {
-                self.graph.add_operator(stream.parallelism, inputs, node, stream.rest)
+                self.graph.add_operator(stream.parallelism, inputs, node.into_inner(), rest)
             }
         }
     }

@@ -31,6 +31,7 @@ mod reassign;
 mod restore_memory;
 mod session;
 mod sort;
+mod spilling;
 mod ttl;
 mod upgrade;
 mod wide_keys;

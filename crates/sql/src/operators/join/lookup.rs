@@ -8,14 +8,16 @@ use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int8Type;
 use streamkeeper_connectors::lookup::LookupTable;
-use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::answers::Answers;
 use super::held::Held;
 use super::output::{Candidates, Joined, OUTPUT_ROWS, any_null, key_types, no_keys, take_rows};
 use super::row_store::NO_ROW;
+use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::calc::{Calc, missing_row_kind};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::operators::spec::{JoinKind, LookupJoinSpec};
@@ -33,6 +35,7 @@ pub struct LookupJoin {
     complete: bool,
     /// Keys that may have lost their last row.
     unused: Vec<u32>,
+    share: Option<MemoryShare>,
 }
 
 /// The rows to look up of those of the table.
@@ -61,8 +64,23 @@ impl LookupJoin {
             answers: None,
             complete: false,
             unused: Vec::new(),
+            share: None,
             spec,
         }
+    }
+
+    /// Charges the cached rows, and checks that the index has room for `more` keys.
+    fn charge(&mut self, more: usize) -> OperatorResult<()> {
+        let Some(share) = &mut self.share else { return Ok(()) };
+        // The cache cannot spill, but other operators make room for it.
+        share.is_too_large(self.keys.bytes(more) + self.rows.bytes());
+        share.check_growth(self.keys.bytes(more).saturating_sub(self.keys.bytes(0))).map_err(|error| {
+            OperatorError::fatal(format!(
+                "a lookup join caches {} rows of its table in each subtask; look up fewer rows or columns, or join \
+                 without FOR SYSTEM_TIME AS OF, which spills: {error}",
+                self.rows.rows.len()
+            ))
+        })
     }
 
     /// Takes in what has changed.
@@ -72,6 +90,7 @@ impl LookupJoin {
             let batch = computed(&mut self.calcs, batch)?;
             if batch.num_rows() > 0 {
                 self.change(&batch)?;
+                self.charge(batch.num_rows())?;
             }
         }
         self.complete = table.is_complete();
@@ -138,8 +157,15 @@ impl LookupJoin {
     }
 }
 
+impl SqlOperator for LookupJoin {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.share.as_ref())
+    }
+}
+
 impl Operator<RecordBatch, RecordBatch> for LookupJoin {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.share = Some(MemoryShare::new(context.memory.clone()));
         let join = &self.spec.join;
         self.keys = GroupTable::new(&key_types(&join.right, &join.right_keys))?;
         if let Some((table, cache)) = self.spec.asks_by.as_ref().and_then(|keys| self.spec.table.ask(keys)) {
@@ -162,7 +188,10 @@ impl Operator<RecordBatch, RecordBatch> for LookupJoin {
     ) -> OperatorResult<()> {
         let columns = key_columns(&batch, &self.spec.join.left_keys)?;
         match &mut self.answers {
-            Some(answers) => answers.prepare((&mut self.keys, &mut self.rows), &columns, &mut self.calcs)?,
+            Some(answers) => {
+                answers.prepare((&mut self.keys, &mut self.rows), &columns, &mut self.calcs)?;
+                self.charge(0)?;
+            }
             None => self.refresh()?,
         }
         let mut keys = Vec::new();

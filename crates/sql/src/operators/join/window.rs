@@ -21,6 +21,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::output::{Joined, OUTPUT_ROWS, any_null, key_types, take_rows};
 use super::row_store::NO_ROW;
 use super::state::fingerprint;
+use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::operators::open_windows::OpenWindows;
 use crate::operators::spec::{JoinKind, WindowJoinSpec};
@@ -303,6 +304,12 @@ impl KeyedStore for WindowJoin {
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         Some(&mut self.windows.watermark)
+    }
+}
+
+impl SqlOperator for WindowJoin {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.room.as_ref().map(Room::share))
     }
 }
 

@@ -137,6 +137,10 @@ impl Cold {
         self.spilled.is_empty()
     }
 
+    pub(super) fn share(&self) -> &MemoryShare {
+        &self.share
+    }
+
     pub(super) fn memory(&self) -> usize {
         self.share.memory().limit()
     }
@@ -329,6 +333,39 @@ impl Cold {
         Ok(true)
     }
 
+    /// Charges what the state takes now, without spilling any of it.
+    pub(super) fn charge(&mut self, state: &impl ByKey, used: &Used) {
+        self.share.is_too_large(self.needs(state, used, 0));
+    }
+
+    /// Spills all keys as one run, for a state that has no bound keys and is too small to be worth halving.
+    /// It does nothing where that is not possible now.
+    pub(super) fn spill_all(
+        &mut self,
+        state: &mut impl ByKey,
+        states: &[Declared],
+        used: &mut Used,
+    ) -> OperatorResult<()> {
+        let (ids, rests) =
+            (state.table().ids(), self.rests_until.is_some_and(|until| Instant::now() < until));
+        if rests || ids.is_empty() || states[0].keys.is_empty() || !state.wide_keys().is_empty() {
+            return Ok(());
+        }
+        if self.is_empty() {
+            tell_of_disk(self.share.memory());
+        }
+        match self.put_away(state, states, used, &ids) {
+            // `make_room` tries again, and reports the failure.
+            Err(error) if error.is_recoverable() => return Ok(()),
+            written => written?,
+        };
+        used.forget_quietly(state, &ids)?;
+        state.table_mut().compact();
+        self.shrink(state, states, used, 0)?;
+        self.spilled.merge();
+        Ok(())
+    }
+
     /// Tables do not shrink: if others need what they have grown to, they are made anew for the keys that stay. The answer is whether there is room now.
     fn shrink(
         &mut self,
@@ -452,7 +489,12 @@ impl Cold {
 
     /// The rows that the only state has here now, in parts; those of a key are in one part.
     pub(super) fn rows(&self) -> Parts<RecordBatch> {
-        let (rows, format) = (self.spilled.snapshot(None), self.format.clone());
+        self.rows_since(None)
+    }
+
+    /// As [`Cold::rows`], but only from the files that were written after a turn.
+    pub(super) fn rows_since(&self, since: Option<u32>) -> Parts<RecordBatch> {
+        let (rows, format) = (self.spilled.snapshot(since), self.format.clone());
         Box::new(move |each| {
             let (mut held, mut last) = (RowBytes::default(), None);
             rows.read(|place, row| {

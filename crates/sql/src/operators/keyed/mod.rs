@@ -13,6 +13,7 @@
 mod access_times;
 mod cold;
 mod due;
+mod footprint;
 mod held;
 mod layers;
 mod panes;

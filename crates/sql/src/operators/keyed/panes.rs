@@ -5,14 +5,21 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::checkpoint::increment::History;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
+use streamkeeper_dataflow::store::{Captured, captured_parts};
 
 use super::layers::Layers;
-use super::{ByKey, Held};
+use super::{ByKey, Declared, Held};
+use crate::operators::keys::HashKeys;
+use crate::operators::parts::{SMALL_SPILL_BYTES, coalesced};
+
+/// A pane that takes less than this spills as a whole: halving it again and again would write many tiny runs.
+const SMALL_PANE_BYTES: usize = 1 << 20;
 
 /// Three numbers by which the operator knows a pane.
 pub(crate) type Name = [i64; 3];
@@ -49,18 +56,48 @@ impl<S: ByKey> Panes<S> {
         new_one(&self.room, &self.layers, state)
     }
 
-    /// The pane of this name, which is made if it is new.
-    pub(crate) fn get(&mut self, name: Name, state: impl FnOnce() -> S) -> OperatorResult<&mut Held<S>> {
-        Ok(match self.all.entry(name) {
+    /// The account that all panes are part of.
+    pub(crate) fn share(&self) -> Option<&MemoryShare> {
+        self.room.as_ref().map(|(_, share)| share)
+    }
+
+    /// Lets `add` add rows to the pane of this name, which is made if it is new. The caller has to
+    /// [make room](Self::make_room) afterwards.
+    pub(crate) fn update(
+        &mut self,
+        name: Name,
+        state: impl FnOnce() -> S,
+        add: impl FnOnce(&mut Held<S>) -> OperatorResult<()>,
+    ) -> OperatorResult<()> {
+        let pane = match self.all.entry(name) {
             Entry::Occupied(found) => found.into_mut(),
             Entry::Vacant(vacant) => vacant.insert(new_one(&self.room, &self.layers, state())?),
-        })
+        };
+        add(pane)?;
+        // A pane charges its size before it takes rows, and these may be its last.
+        pane.cold.iter_mut().for_each(|cold| cold.charge(&pane.state, &pane.used));
+        Ok(())
     }
 
     /// Has panes put keys away if there is too much in memory: those to which no rows come would keep theirs.
     pub(crate) fn make_room(&mut self) -> OperatorResult<()> {
-        let is_full = |(_, share): &(_, MemoryShare)| share.memory().used() > share.memory().limit();
-        if self.room.as_ref().is_some_and(is_full) {
+        let Some((_, share)) = &self.room else { return Ok(()) };
+        let memory = share.memory();
+        if memory.used() <= memory.limit() {
+            return Ok(());
+        }
+        // The oldest go first, and free more than is needed now, so that those that get rows can stay.
+        for Held { state, states, used, cold, .. } in self.all.values_mut() {
+            if memory.used() <= memory.limit() / 4 * 3 {
+                break;
+            }
+            if let Some(cold) = cold
+                && (share.part() / 4..SMALL_PANE_BYTES).contains(&state.bytes(0))
+            {
+                cold.spill_all(state, states, used)?;
+            }
+        }
+        if memory.used() > memory.limit() {
             self.all.values_mut().try_for_each(|held| held.make_room(0))?;
         }
         Ok(())
@@ -82,6 +119,26 @@ impl<S: ByKey> Panes<S> {
     /// It has what has changed behind this turn; `None`: all.
     pub(crate) fn since(&self) -> Option<u32> {
         self.layers.since()
+    }
+
+    /// The spilled rows that the checkpoint needs. Panes have one state, and no time to live.
+    pub(crate) fn rows_on_disk(&self) -> OperatorResult<Vec<Captured>> {
+        let (mut all, mut small) = (Vec::new(), Vec::new());
+        for pane in self.all.values() {
+            let is_small = pane.on_disk().1 < SMALL_SPILL_BYTES && pane.state.wide_keys().is_empty();
+            match &pane.cold {
+                Some(cold) if is_small => {
+                    small.extend((!cold.is_empty()).then(|| cold.rows_since(self.since())))
+                }
+                _ => all.extend(pane.rows_on_disk(self.since())?),
+            }
+        }
+        if let Some(pane) = self.all.values().next().filter(|_| !small.is_empty()) {
+            let Declared { name, fingerprint, keys, .. } = &pane.states[0];
+            let keys = HashKeys::new(keys.clone());
+            all.push(captured_parts::<RecordBatch>(name, fingerprint.clone(), keys, coalesced(small)));
+        }
+        Ok(all)
     }
 
     /// It is captured. The columns `keys` of `state` are its key.

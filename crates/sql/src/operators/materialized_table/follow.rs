@@ -20,6 +20,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::BATCH_ROWS;
 use super::rows::{Rows, counted, marks};
+use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::calc::changelog_schema;
 use crate::operators::join::held::Held;
 use crate::operators::keyed::Keyed;
@@ -119,6 +120,12 @@ impl Follow {
                 out,
             )
         })
+    }
+}
+
+impl SqlOperator for Follow {
+    fn footprint(&self) -> Footprint<'_> {
+        self.rows.as_ref().map_or(Footprint::Resident(0), SqlOperator::footprint)
     }
 }
 

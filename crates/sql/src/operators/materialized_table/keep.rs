@@ -18,6 +18,7 @@ use super::Shape;
 use super::history::{Barrier, History};
 use super::rows::counted;
 use super::shard::{Kept, Readable, Shard};
+use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keyed::Keyed;
 use crate::operators::row_kind::{INSERT, UPDATE_AFTER};
 
@@ -65,6 +66,12 @@ fn end_epoch(kept: &mut Kept, checkpoint: CheckpointId, is_final: bool) -> Opera
     let (epoch, total) = (rows.epoch, u64::try_from(rows.total).unwrap_or(0));
     rows.epoch += 1;
     kept.history.on_barrier(Barrier { epoch, checkpoint, at: Instant::now(), rows: total, is_final })
+}
+
+impl SqlOperator for Keep {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.open.as_ref().map(|open| &open.memory))
+    }
 }
 
 impl Operator<RecordBatch, RecordBatch> for Keep {

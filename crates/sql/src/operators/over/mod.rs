@@ -2,11 +2,12 @@
 //!
 //! - [`timed`]: rows in the order of time, each given once when its time has come
 //! - [`sorted`]: rows in the order of any column, updated when others come before them
-//! - [`whole`]: partitions of which all rows are there
+//! - [`whole`]: partitions of which all rows are there; [`partitions`]: its functions
 //!
 //! As in Flink, RANK and DENSE_RANK count the rows up to the last that is equal, so that all numbers here are counts: of a frame of ROWS for
 //! ROW_NUMBER, of RANGE for the others.
 
+mod partitions;
 pub mod sorted;
 pub mod timed;
 pub mod whole;

@@ -9,10 +9,11 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::session::Sessions;
 use super::sliced::Sliced;
+use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keyed::Keyed;
 use crate::operators::spec::{WindowAggregateSpec, WindowInput, WindowKind};
 
-type Windows = Box<dyn Operator<RecordBatch, RecordBatch>>;
+type Windows = Box<dyn SqlOperator>;
 
 /// Aggregates rows by key and window, and emits a window's groups when the watermark has passed it.
 pub struct WindowAggregate {
@@ -34,6 +35,12 @@ impl WindowAggregate {
 
     fn windows(&mut self) -> OperatorResult<&mut Windows> {
         self.windows.as_mut().ok_or_else(|| OperatorError::fatal("the operator was not opened"))
+    }
+}
+
+impl SqlOperator for WindowAggregate {
+    fn footprint(&self) -> Footprint<'_> {
+        self.windows.as_ref().map_or(Footprint::Resident(0), |windows| windows.footprint())
     }
 }
 

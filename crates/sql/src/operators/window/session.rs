@@ -158,15 +158,6 @@ impl SessionSet {
     pub(super) fn bytes(&self) -> usize {
         vector_bytes(&self.by_key, self.by_key.len()) + self.len() * SESSION_BYTES
     }
-
-    /// All open sessions with their keys, by end.
-    pub(super) fn open(&self) -> Vec<(u32, Session)> {
-        let find = |(end, key, start): &(i64, u32, i64)| {
-            let found = self.by_key[*key as usize].iter().find(|s| s.start == *start && s.end == *end)?;
-            Some((*key, *found))
-        };
-        self.ends.iter().filter_map(find).collect()
-    }
 }
 
 /// Follows merges to where a slot went.

@@ -23,6 +23,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::assign::{LocalClock, Slices};
 use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneKind, ROWS, STATE};
+use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::join::captured;
 use crate::operators::keyed::{ByKey, Held, Name, Panes};
 use crate::operators::keys::{HashKeys, key_columns, widen};
@@ -93,6 +94,11 @@ impl Sliced {
         })
     }
 
+    /// The memory that the groups in all slices take.
+    pub(super) fn bytes(&self) -> usize {
+        self.panes.all.values().map(|pane| pane.state.bytes(0)).sum()
+    }
+
     /// Hands out all slices as rows of state, and forgets them.
     pub(super) fn take_groups(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         for pane in std::mem::take(&mut self.panes.all).into_values() {
@@ -113,9 +119,12 @@ impl Sliced {
             metrics.num_late_records_dropped.add(rows.num_rows() as u64);
             return Ok(());
         }
-        let pane = self.panes.get(name, || Pane::new(&self.kind, name))?;
         // A pane gives no rows by itself.
-        pane.on_batch(input, rows, &mut Vec::new())
+        self.panes.update(
+            name,
+            || Pane::new(&self.kind, name),
+            |pane| pane.on_batch(input, rows, &mut Vec::new()),
+        )
     }
 
     /// Takes in groups of a checkpoint. With `watermarks`, those by key group at which it was taken, groups that were over by then are passed over.
@@ -141,10 +150,10 @@ impl Sliced {
                 rows = filter_record_batch(&rows, &hashes.iter().map(is_open).collect())?;
             }
             if rows.num_rows() > 0 {
-                self.panes.get(name, || Pane::new(&self.kind, name))?.add(0, rows)?;
+                self.panes.update(name, || Pane::new(&self.kind, name), |pane| pane.add(0, rows))?;
             }
         }
-        Ok(())
+        self.panes.make_room()
     }
 
     /// Forgets the groups of which these are rows of state.
@@ -330,7 +339,7 @@ impl Sliced {
             if end < start + slices.size_ms {
                 // Of subtasks that were not equally far, some may have been here before.
                 if let Some(others) = self.panes.all.insert(name, pane) {
-                    merge(self.panes.get(name, || Pane::new(&self.kind, name))?, &others)?;
+                    self.panes.update(name, || Pane::new(&self.kind, name), |pane| merge(pane, &others))?;
                 }
             }
         }
@@ -387,13 +396,12 @@ impl KeyedStore for Sliced {
     fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
         self.panes.make_room()?;
         let since = self.panes.since();
-        let (mut rows, mut on_disk) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
         for pane in self.panes.all.values() {
             rows.extend(pane.rows(0, since)?);
-            on_disk.extend(pane.rows_on_disk(since)?);
         }
         let in_memory = captured(STATE, self.kind.layout.fingerprint.clone(), &self.kind.state_keys, rows);
-        Ok([in_memory].into_iter().chain(on_disk).collect())
+        Ok([in_memory].into_iter().chain(self.panes.rows_on_disk()?).collect())
     }
 
     fn history(&mut self) -> Option<History> {
@@ -402,6 +410,12 @@ impl KeyedStore for Sliced {
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
         Some(&mut self.watermark)
+    }
+}
+
+impl SqlOperator for Sliced {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.panes.share())
     }
 }
 
@@ -452,6 +466,7 @@ impl Operator<RecordBatch, RecordBatch> for Sliced {
             }
         }
         self.watermark = watermark;
+        self.panes.make_room()?;
         Ok(watermark)
     }
 

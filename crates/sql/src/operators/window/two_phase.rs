@@ -5,10 +5,12 @@
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::sliced::Sliced;
+use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::spec::WindowAggregateSpec;
 
 /// Rows that the local side takes in before it hands its partial results on.
@@ -20,12 +22,13 @@ pub struct LocalWindowAggregate {
     spec: WindowAggregateSpec,
     slices: Option<Sliced>,
     rows: usize,
+    share: Option<MemoryShare>,
 }
 
 impl LocalWindowAggregate {
     /// The local side of `spec`, whose windows are not SESSION.
     pub fn new(spec: WindowAggregateSpec) -> Self {
-        Self { spec, slices: None, rows: 0 }
+        Self { spec, slices: None, rows: 0, share: None }
     }
 
     /// Indices of the key columns in the output.
@@ -38,8 +41,15 @@ fn not_open() -> OperatorError {
     OperatorError::fatal("the operator was not opened")
 }
 
+impl SqlOperator for LocalWindowAggregate {
+    fn footprint(&self) -> Footprint<'_> {
+        Footprint::managed(self.share.as_ref())
+    }
+}
+
 impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
-    fn open(&mut self, _context: &OperatorContext) -> OperatorResult<()> {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.share = Some(MemoryShare::new(context.memory.clone()));
         self.slices = Some(Sliced::new(&self.spec, false)?);
         Ok(())
     }
@@ -52,8 +62,11 @@ impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
     ) -> OperatorResult<()> {
         self.rows += batch.num_rows();
         // Which rows are late is for the global side to say.
-        self.slices.as_mut().ok_or_else(not_open)?.add(&batch)?;
-        if self.rows >= MOST_ROWS { self.flush(out) } else { Ok(()) }
+        let slices = self.slices.as_mut().ok_or_else(not_open)?;
+        slices.add(&batch)?;
+        // Emitting early is this operator's way to spill.
+        let is_too_large = self.share.as_mut().ok_or_else(not_open)?.is_too_large(slices.bytes());
+        if is_too_large || self.rows >= MOST_ROWS { self.flush(out) } else { Ok(()) }
     }
 
     fn on_watermark(
@@ -69,6 +82,7 @@ impl Operator<RecordBatch, RecordBatch> for LocalWindowAggregate {
 
     fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
         self.rows = 0;
+        self.share.as_mut().ok_or_else(not_open)?.is_too_large(0);
         self.slices.as_mut().ok_or_else(not_open)?.take_groups(out)
     }
 

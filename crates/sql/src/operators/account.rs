@@ -1,0 +1,301 @@
+//! The memory account that every SQL operator needs to become part of a job.
+//!
+//! The planner builds a node only from a [`SqlOperator`], and runs it inside [`Accounted`]. So an operator
+//! that buffers rows does not compile until it says how they are charged.
+//!
+//! Invariant: after each call that can grow an operator, its memory is charged and checked. An operator that
+//! claims to be stateless fails if it snapshots state or emits rows outside of `on_batch`.
+
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::live_config::ConfigSnapshot;
+use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
+use streamkeeper_dataflow::spill::memory::{MemoryShare, StateMemory};
+use streamkeeper_dataflow::state::SnapshotFn;
+use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+/// What an operator retains between two calls.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Footprint<'a> {
+    /// Nothing: each batch is processed by itself.
+    Stateless,
+    /// This many bytes, which cannot spill. They are charged on the operator's behalf.
+    Resident(usize),
+    /// The operator charges this account itself, because it spills or grows within a single call.
+    Managed(&'a MemoryShare),
+}
+
+impl<'a> Footprint<'a> {
+    /// The footprint of an operator that has an account once it is open.
+    pub(crate) fn managed(share: Option<&'a MemoryShare>) -> Self {
+        share.map_or(Self::Resident(0), Self::Managed)
+    }
+}
+
+/// An operator that the planner can put into a job.
+pub(crate) trait SqlOperator: Operator<RecordBatch, RecordBatch> {
+    /// What the operator retains now. Called after every batch, so it must be cheap.
+    fn footprint(&self) -> Footprint<'_>;
+}
+
+/// Runs an operator, and charges its [`Footprint`].
+pub(crate) struct Accounted {
+    inner: Box<dyn SqlOperator>,
+    name: String,
+    memory: Option<Arc<StateMemory>>,
+    /// Opened for the first resident byte: each open account reduces the fair share of the others.
+    resident: Option<MemoryShare>,
+}
+
+/// The output of a stateless operator outside of `on_batch`. It has the operator's name.
+struct RejectingOutput<'a>(&'a str);
+
+impl Output<RecordBatch> for RejectingOutput<'_> {
+    fn emit(&mut self, _batch: RecordBatch) -> OperatorResult<()> {
+        Err(not_stateless(self.0))
+    }
+}
+
+fn not_stateless(name: &str) -> OperatorError {
+    OperatorError::fatal(format!(
+        "operator {name} is declared stateless, but retains rows without a memory account; this is a bug, \
+         please report it"
+    ))
+}
+
+impl Accounted {
+    pub(crate) fn new(inner: Box<dyn SqlOperator>) -> Self {
+        Self { inner, name: String::new(), memory: None, resident: None }
+    }
+
+    fn is_stateless(&self) -> bool {
+        matches!(self.inner.footprint(), Footprint::Stateless)
+    }
+
+    fn charge(&mut self) -> OperatorResult<()> {
+        match self.inner.footprint() {
+            Footprint::Stateless => Ok(()),
+            Footprint::Managed(share) => share.check_growth(0),
+            Footprint::Resident(bytes) => {
+                if bytes > 0 && self.resident.is_none() {
+                    self.resident = self.memory.clone().map(MemoryShare::new);
+                }
+                let Some(share) = &mut self.resident else { return Ok(()) };
+                // These bytes cannot spill, but other operators make room for them.
+                share.is_too_large(bytes);
+                share.check_growth(0)
+            }
+        }
+    }
+
+    /// Makes a call in which only an operator that retains rows has any to emit.
+    fn release<T>(
+        &mut self,
+        out: &mut dyn Output<RecordBatch>,
+        call: impl FnOnce(&mut dyn SqlOperator, &mut dyn Output<RecordBatch>) -> OperatorResult<T>,
+    ) -> OperatorResult<T> {
+        if self.is_stateless() {
+            return call(self.inner.as_mut(), &mut RejectingOutput(&self.name));
+        }
+        let result = call(self.inner.as_mut(), out)?;
+        self.charge()?;
+        Ok(result)
+    }
+
+    fn check_snapshot(&self, has_state: bool) -> OperatorResult<()> {
+        if has_state && self.is_stateless() { Err(not_stateless(&self.name)) } else { Ok(()) }
+    }
+}
+
+// A method that is not forwarded would silently fall back to the trait's default.
+#[deny(clippy::missing_trait_methods)]
+impl Operator<RecordBatch, RecordBatch> for Accounted {
+    fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.name.clone_from(&context.name);
+        self.memory = Some(Arc::clone(&context.memory));
+        self.inner.open(context)?;
+        self.charge()
+    }
+
+    fn on_batch(
+        &mut self,
+        input: usize,
+        batch: RecordBatch,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.inner.on_batch(input, batch, out)?;
+        self.charge()
+    }
+
+    fn on_input_watermark(&mut self, input: usize, watermark: Timestamp) {
+        self.inner.on_input_watermark(input, watermark);
+    }
+
+    fn on_watermark(
+        &mut self,
+        watermark: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<Timestamp> {
+        self.release(out, |inner, out| inner.on_watermark(watermark, out))
+    }
+
+    fn wants_input(&self) -> bool {
+        self.inner.wants_input()
+    }
+
+    fn is_drained(&self) -> bool {
+        self.inner.is_drained()
+    }
+
+    fn take_watermark(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<Option<Timestamp>> {
+        self.release(out, |inner, out| inner.take_watermark(out))
+    }
+
+    fn on_idle(&mut self, idle: bool) -> Option<bool> {
+        self.inner.on_idle(idle)
+    }
+
+    fn take_idle(&mut self) -> Option<bool> {
+        self.inner.take_idle()
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.inner.next_processing_time()
+    }
+
+    fn on_processing_time(
+        &mut self,
+        now_ms: Timestamp,
+        out: &mut dyn Output<RecordBatch>,
+    ) -> OperatorResult<()> {
+        self.release(out, |inner, out| inner.on_processing_time(now_ms, out))
+    }
+
+    fn flush(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.release(out, |inner, out| inner.flush(out))
+    }
+
+    fn builds_on(&mut self, checkpoint: CheckpointId) {
+        self.inner.builds_on(checkpoint);
+    }
+
+    fn snapshot(&mut self, checkpoint: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+        let snapshot = self.inner.snapshot(checkpoint)?;
+        self.check_snapshot(snapshot.is_some())?;
+        Ok(snapshot)
+    }
+
+    fn snapshot_parts(
+        &mut self,
+        uid: &str,
+        checkpoint: CheckpointId,
+        into: &mut Vec<(String, SnapshotFn)>,
+    ) -> OperatorResult<()> {
+        let before = into.len();
+        self.inner.snapshot_parts(uid, checkpoint, into)?;
+        self.check_snapshot(into.len() > before)
+    }
+
+    fn on_config(&mut self, config: &Arc<ConfigSnapshot>) -> OperatorResult<()> {
+        self.inner.on_config(config)
+    }
+
+    fn on_checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()> {
+        self.inner.on_checkpoint_complete(checkpoint)
+    }
+
+    fn is_reassignable(&self) -> bool {
+        self.inner.is_reassignable()
+    }
+
+    fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()> {
+        self.inner.reassign(context)?;
+        self.charge()
+    }
+
+    fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+        self.release(out, |inner, out| inner.finish(out))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_connectors::schema::{DataType, Field};
+    use streamkeeper_dataflow::spill::machine::Limit;
+
+    use super::*;
+    use crate::operators::harness::{Harness, batch};
+
+    const BATCH_BYTES: usize = 3 << 20;
+
+    /// Holds all batches until the input ends.
+    struct Buffer {
+        batches: Vec<RecordBatch>,
+        claims_stateless: bool,
+    }
+
+    impl SqlOperator for Buffer {
+        fn footprint(&self) -> Footprint<'_> {
+            match self.claims_stateless {
+                true => Footprint::Stateless,
+                false => Footprint::Resident(self.batches.len() * BATCH_BYTES),
+            }
+        }
+    }
+
+    impl Operator<RecordBatch, RecordBatch> for Buffer {
+        fn open(&mut self, _: &OperatorContext) -> OperatorResult<()> {
+            Ok(())
+        }
+
+        fn on_batch(
+            &mut self,
+            _: usize,
+            rows: RecordBatch,
+            _: &mut dyn Output<RecordBatch>,
+        ) -> OperatorResult<()> {
+            self.batches.push(rows);
+            Ok(())
+        }
+
+        fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
+            Ok(Some(Box::new(|_| Ok(()))))
+        }
+
+        fn finish(&mut self, out: &mut dyn Output<RecordBatch>) -> OperatorResult<()> {
+            self.batches.drain(..).try_for_each(|rows| out.emit(rows))
+        }
+    }
+
+    fn open(claims_stateless: bool) -> (Arc<StateMemory>, Harness, RecordBatch) {
+        let exhausted = || Some(Limit { all: 1 << 30, free: 0 });
+        let memory = Arc::new(StateMemory::new(BATCH_BYTES, std::env::temp_dir()).on(exhausted));
+        let buffer = Accounted::new(Box::new(Buffer { batches: Vec::new(), claims_stateless }));
+        let task = Harness::restore_within(memory.clone(), buffer, &[], 0, 1).unwrap();
+        (memory, task, batch(&[Field::new("k", DataType::string())], false, &["a"]).unwrap())
+    }
+
+    #[test]
+    fn resident_bytes_are_charged_and_released_and_fail_the_job_when_memory_is_gone() {
+        let (memory, mut task, rows) = open(false);
+        task.push(0, rows.clone()).unwrap();
+        assert_eq!(memory.used(), BATCH_BYTES);
+        task.finish().unwrap();
+        assert_eq!((memory.used(), task.take().len()), (0, 1));
+        task.push(0, rows.clone()).unwrap();
+        let error = task.push(0, rows).unwrap_err();
+        assert!(error.to_string().contains("memory is nearly gone"), "{error}");
+    }
+
+    #[test]
+    fn a_buffer_cannot_claim_to_be_stateless() {
+        let (_, mut task, rows) = open(true);
+        task.push(0, rows).unwrap();
+        for error in [task.snapshot().unwrap_err(), task.finish().unwrap_err()] {
+            assert!(error.to_string().contains("is declared stateless"), "{error}");
+        }
+    }
+}

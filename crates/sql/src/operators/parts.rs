@@ -1,0 +1,37 @@
+//! Rows on their way to a checkpoint, in batches of a useful size.
+//!
+//! A checkpoint writes one frame, with a schema of its own, for each batch and key group, and holds frames in
+//! memory until one source has produced several MiB. Many small sources must therefore be written as one.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::batch::{Batch, Rows};
+use streamkeeper_dataflow::store::Parts;
+
+/// Spilled rows that take less disk space than this are [`coalesced`] with others.
+pub(crate) const SMALL_SPILL_BYTES: u64 = 8 << 20;
+
+const COALESCED_BYTES: usize = 4 << 20;
+
+/// Batches that are in memory already.
+pub(crate) fn in_memory(batches: Vec<RecordBatch>) -> Parts<RecordBatch> {
+    Box::new(move |emit| batches.into_iter().try_for_each(emit))
+}
+
+/// The rows of all sources in order, with small batches concatenated.
+pub(crate) fn coalesced(sources: Vec<Parts<RecordBatch>>) -> Parts<RecordBatch> {
+    Box::new(move |emit| {
+        let (mut pending, mut bytes) = (Vec::new(), 0);
+        for source in sources {
+            source(&mut |batch| {
+                if bytes + batch.num_bytes() > COALESCED_BYTES && !pending.is_empty() {
+                    emit(RecordBatch::concat(std::mem::take(&mut pending))?)?;
+                    bytes = 0;
+                }
+                bytes += batch.num_bytes();
+                pending.push(batch);
+                Ok(())
+            })?;
+        }
+        if pending.is_empty() { Ok(()) } else { emit(RecordBatch::concat(pending)?) }
+    })
+}
