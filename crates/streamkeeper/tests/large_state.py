@@ -239,4 +239,5 @@ def main():
     print(f"{expected.total()} rows, each once, after {args.kills} kills with state on disk; up to {layers} layers in a checkpoint")
 
 
-main()
+if __name__ == "__main__":
+    main()
