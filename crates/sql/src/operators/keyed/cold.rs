@@ -200,7 +200,9 @@ impl Cold {
         used: &mut Used,
         now: Timestamp,
     ) -> OperatorResult<bool> {
-        let places = self.due.take(now)?;
+        // Wide rows come back a few at a time, so that those before them are emitted and freed first.
+        let row_bytes = self.spilled.disk_bytes() / self.spilled.rows().max(1);
+        let places = self.due.take(now, FETCHED_BYTES.div_ceil(row_bytes.max(1) as usize))?;
         if places.is_empty() {
             return Ok(false);
         }

@@ -9,7 +9,11 @@ use streamkeeper_dataflow::spill::Spilled;
 use streamkeeper_dataflow::time::Timestamp;
 
 /// The places of keys, in the order of time.
-pub(super) struct Due(Spilled);
+pub(super) struct Due {
+    entries: Spilled,
+    /// Places that are due, and exceeded the limit of the last [`Due::take`].
+    overdue: Vec<u64>,
+}
 
 /// Numbers in the order of time.
 fn number(time: Timestamp) -> u64 {
@@ -18,12 +22,12 @@ fn number(time: Timestamp) -> u64 {
 
 impl Due {
     pub(super) fn new(directory: &Path) -> Self {
-        Self(Spilled::new(directory, false))
+        Self { entries: Spilled::new(directory, false), overdue: Vec::new() }
     }
 
     /// Memory for finding them, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.0.bytes()
+        self.entries.bytes()
     }
 
     /// Notes times and places; of keys with [`Timestamp::MAX`] nothing is ever due.
@@ -33,21 +37,22 @@ impl Due {
             return Ok(());
         }
         all.sort_unstable();
-        self.0.add(0, all.len() as u64, 0, |out| {
+        self.entries.add(0, all.len() as u64, 0, |out| {
             all.iter().try_for_each(|(time, place)| out.push(number(*time), &place.to_le_bytes()))
         })
     }
 
-    /// Places of keys of which something is due by `now`, in their order. When there are none any more the answer is empty.
-    pub(super) fn take(&mut self, now: Timestamp) -> OperatorResult<Vec<u64>> {
-        let (mut places, mut is_all) = (Vec::new(), self.0.is_empty());
+    /// Up to `limit` places of keys of which something is due by `now`, in their order. When there are none any more the answer is empty.
+    pub(super) fn take(&mut self, now: Timestamp, limit: usize) -> OperatorResult<Vec<u64>> {
+        let (mut places, mut is_all) = (std::mem::take(&mut self.overdue), self.entries.is_empty());
         while !is_all && places.is_empty() {
-            is_all = self.0.take_before(number(now).saturating_add(1), |row| {
+            is_all = self.entries.take_before(number(now).saturating_add(1), |row| {
                 places.extend(row.first_chunk().map(|place| u64::from_le_bytes(*place)));
             })?;
         }
         places.sort_unstable();
         places.dedup();
+        self.overdue = places.split_off(limit.min(places.len()));
         Ok(places)
     }
 }
