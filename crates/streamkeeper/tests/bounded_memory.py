@@ -20,7 +20,6 @@ import itertools
 import json
 import os
 import re
-import resource
 import shutil
 import subprocess
 import sys
@@ -302,19 +301,15 @@ class EndedEarly(Failure):
 
 def run(args, directory, sql, options, kill_when=None):
     """Runs a job to its end, or kills it once `kill_when` holds. Returns its peak resident memory in MiB."""
-
-    def set_limits():
-        resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE_MIB * MIB,) * 2)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (args.open_files,) * 2)
-
     # glibc would reserve 64 MiB of address space for each thread, until none is left.
     environment = os.environ | {"MALLOC_ARENA_MAX": "1"}
     with open(f"{directory}/job.sql", "w") as file:
         file.write(sql)
-    command = [args.binary, "sql", "-f", f"{directory}/job.sql", "--quiet", *options]
+    limits = f'ulimit -v {ADDRESS_SPACE_MIB << 10} && ulimit -n {args.open_files} && exec "$@"'
+    command = ["bash", "-c", limits, "bash", args.binary, "sql", "-f", f"{directory}/job.sql", "--quiet", *options]
     command += ["--set", f"taskmanager.memory.managed.size={args.budget}m", "--set", f"io.tmp.dirs={directory}/spill"]
     with open(f"{directory}/log", "ab") as log:
-        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, preexec_fn=set_limits)
+        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
     peak, deadline = 0, time.monotonic() + RUN_TIMEOUT_S
     try:
         while child.poll() is None:
