@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use super::Config;
 use super::setting::{Kind, Setting, setting};
-use crate::spill::directory::prepare;
 use crate::spill::machine::part_of_machine;
 use crate::spill::memory::StateMemory;
 
@@ -91,16 +90,7 @@ pub fn state_memory(config: &Config, directory: Option<PathBuf>) -> StateMemory 
         .get(DIRECTORIES)
         .and_then(|all| all.split([',', ':', '|']).map(str::trim).find(|one| !one.is_empty()));
     let directory = named.map(PathBuf::from).or(directory).unwrap_or_else(StateMemory::usual_directory);
-    // The limit stays: state spills once the directory is repaired, and each failed attempt is reported by its job.
-    if let Err(error) = prepare(&directory)
-        && limit < usize::MAX
-    {
-        tracing::warn!(
-            "cannot write to the spill directory {}: {error}. State stays in memory until it is repaired; or set {DIRECTORIES} to another one",
-            directory.display()
-        );
-    }
-    StateMemory::new(limit, directory)
+    StateMemory::checked(limit, directory)
 }
 
 #[cfg(test)]

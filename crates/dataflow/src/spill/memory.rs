@@ -42,19 +42,16 @@ pub fn when_scarce(tell: fn()) {
 }
 
 impl StateMemory {
-    /// As [`StateMemory::new`]; where nothing can be written to the directory, which is then told, all stays in memory.
+    /// As [`StateMemory::new`], with a warning if the directory is not writable. State spills once it is repaired.
     pub fn checked(limit: usize, directory: PathBuf) -> Self {
-        let written = std::fs::create_dir_all(&directory).and_then(|()| tempfile::tempfile_in(&directory));
-        let limit = match written {
-            Err(error) if limit < usize::MAX => {
-                tracing::warn!(
-                    "state stays in memory, however large it gets, since {} cannot be written to: {error}. Let io.tmp.dirs name another directory",
-                    directory.display()
-                );
-                usize::MAX
-            }
-            _ => limit,
-        };
+        if let Err(error) = super::directory::prepare(&directory)
+            && limit < usize::MAX
+        {
+            tracing::warn!(
+                "cannot write to the spill directory {}: {error}. State stays in memory until it is repaired; or set io.tmp.dirs to another one",
+                directory.display()
+            );
+        }
         Self::new(limit, directory)
     }
 
