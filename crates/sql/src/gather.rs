@@ -5,7 +5,7 @@ use arrow::compute::interleave;
 use arrow::error::ArrowError;
 use streamkeeper_dataflow::OperatorResult;
 
-use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, selected_bytes};
+use crate::batch_size::{self, MAX_BATCH_BYTES, array_bytes, range_bytes, selected_bytes};
 
 /// The index that stands for a row of NULLs.
 pub(crate) const NO_ROW: u32 = u32::MAX;
@@ -27,6 +27,14 @@ pub(crate) fn take_rows(columns: &[ArrayRef], rows: &[u32]) -> OperatorResult<Ve
         UInt32Array::from(rows.to_vec())
     };
     columns.iter().map(|column| Ok(take(column, &indices)?)).collect()
+}
+
+/// Copies the values at `places`, each the index of one of `arrays` and a row of it, after reserving the memory.
+pub(crate) fn gather_from(arrays: &[&ArrayRef], places: &[(usize, usize)]) -> OperatorResult<ArrayRef> {
+    let arrays: Vec<&dyn Array> = arrays.iter().map(|array| array.as_ref()).collect();
+    let bytes = places.iter().map(|(array, row)| range_bytes(arrays[*array], *row..row + 1)).sum();
+    let _reservation = batch_size::reserve(bytes, WIDE_ROWS)?;
+    Ok(interleave(&arrays, places)?)
 }
 
 /// Arrow's `take`, except that it allocates no more than the result needs. For lists and maps Arrow allocates

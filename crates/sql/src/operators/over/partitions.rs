@@ -6,12 +6,13 @@ use std::sync::Arc;
 use arrow::array::{
     Array, ArrayRef, AsArray, Float64Array, Int32Array, Int64Array, RecordBatch, UInt32Array,
 };
-use arrow::compute::{concat, interleave, take};
+use arrow::compute::{concat, take};
 use arrow::datatypes::{DataType as ArrowType, Int32Type};
 use arrow::row::Rows;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::OverSpec;
+use crate::gather::gather_from;
 use crate::operators::aggregate::Aggregates;
 use crate::operators::external_sort::{encode_keys, grouped_by};
 use crate::operators::join::millis;
@@ -227,7 +228,7 @@ impl<'a> SortedPartitions<'a> {
                 places.push(if is_there { (0, at as usize) } else { (1, row) });
             }
         }
-        Ok(interleave(&[values.as_ref(), defaults.as_ref()], &places)?)
+        gather_from(&[&values, &defaults], &places)
     }
 
     /// Rows enter and leave the frame from one row to the next.
@@ -271,6 +272,6 @@ impl<'a> SortedPartitions<'a> {
         let running = aggregates.running(capacity, &groups, &batch, retract.then_some(leaves.as_slice()))?;
         let places: Vec<(usize, usize)> =
             ends.iter().map(|end| end.map_or((0, 0), |end| (1, end as usize))).collect();
-        Ok(interleave(&[empty[0].as_ref(), running[0].as_ref()], &places)?)
+        gather_from(&[&empty[0], &running[0]], &places)
     }
 }
