@@ -7,7 +7,7 @@ import os
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../../../tests"))
-from mutate import main  # noqa: E402
+from mutate import main
 
 # name, file, text, replacement
 MUTATIONS = [
