@@ -2,6 +2,8 @@
 //!
 //! In memory each part is an object of its own. There an object is one piece, and to put a large one together would take its memory twice.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use streamkeeper_files::explain;
@@ -10,7 +12,14 @@ use crate::checkpoint::manifest::{StateEntry, encode_frames};
 use crate::checkpoint::parts::split;
 use crate::checkpoint::pieces::Pieces;
 use crate::checkpoint::storage::CheckpointStorage;
+use crate::spill::reservation::Reservation;
 use crate::state::StateSegment;
+
+/// While checkpoints are written to memory, free memory is checked after every so many bytes.
+const MEMORY_CHECK_BYTES: u64 = 2 << 20;
+
+/// The free memory that such a check requires: for the next parts, and for the tasks that run meanwhile.
+const MEMORY_HEADROOM_BYTES: usize = 96 << 20;
 
 pub(super) struct StateObject<'a> {
     storage: &'a CheckpointStorage,
@@ -32,7 +41,9 @@ impl<'a> StateObject<'a> {
             let (length, crc32) = (bytes.len() as u64, crc32fast::hash(&bytes));
             let groups = part.frames.iter().map(|(key_group, _)| *key_group);
             let key_groups = (groups.clone().min().unwrap_or(0), groups.max().unwrap_or(0));
+            self.check_memory(length)?;
             let (object, offset) = self.put(bytes.into()).map_err(|error| explain(&error))?;
+            self.bytes += length;
             self.states.push(StateEntry {
                 key_groups,
                 object,
@@ -51,11 +62,26 @@ impl<'a> StateObject<'a> {
         Ok(())
     }
 
+    /// Fails before checkpoints in memory exhaust it, which would abort the process.
+    fn check_memory(&self, more: u64) -> Result<(), String> {
+        let before = self.storage.written_bytes.fetch_add(more, Ordering::Relaxed);
+        let is_due = (before + more) / MEMORY_CHECK_BYTES > before / MEMORY_CHECK_BYTES;
+        if self.storage.is_durable()
+            || !is_due
+            || Reservation::new(MEMORY_HEADROOM_BYTES, "a checkpoint").is_ok()
+        {
+            return Ok(());
+        }
+        self.storage.is_exhausted.store(true, Ordering::Relaxed);
+        Err("memory is nearly gone: without execution.checkpointing.dir, checkpoints are stored in memory, with all \
+             state in them. Set it to a directory"
+            .into())
+    }
+
     /// Puts a part, and tells the object that has it, and from where on.
     fn put(&mut self, part: Bytes) -> object_store::Result<(String, u64)> {
         let (storage, offset) = (self.storage, self.bytes);
         if storage.is_durable() {
-            self.bytes += part.len() as u64;
             storage.runtime.block_on(self.pieces.put(part))?;
             return Ok((self.name.clone(), offset));
         }

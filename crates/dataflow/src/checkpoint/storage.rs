@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use object_store::local::LocalFileSystem;
@@ -63,6 +64,10 @@ pub struct CheckpointStorage {
     durable: bool,
     /// It holds one savepoint and nothing else.
     savepoint: bool,
+    /// The bytes of state that all checkpoints have written so far.
+    pub(super) written_bytes: AtomicU64,
+    /// Set when checkpoints in memory have used it up.
+    pub(super) is_exhausted: AtomicBool,
 }
 
 impl CheckpointStorage {
@@ -130,12 +135,19 @@ impl CheckpointStorage {
             lineage,
             durable,
             savepoint: false,
+            written_bytes: AtomicU64::new(0),
+            is_exhausted: AtomicBool::new(false),
         })
     }
 
     /// Whether checkpoints outlive the process.
     pub fn is_durable(&self) -> bool {
         self.durable
+    }
+
+    /// Whether a checkpoint in memory has failed for lack of memory. A restart would need as much again.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.is_exhausted.load(Ordering::Relaxed)
     }
 
     /// The directory of the lineage, for messages.

@@ -378,6 +378,9 @@ impl Master {
                 if current { self.on_failure(task, failure.unwrap_or_else(ordered)) } else { None }
             }
             Report::Snapshot { checkpoint, tasks, states } => self.on_snapshot(checkpoint, &tasks, states),
+            Report::SnapshotFailed { reason, .. } if self.storage.is_exhausted() => {
+                Some(Stop::Failed(Error::InvalidJob(reason)))
+            }
             Report::SnapshotFailed { checkpoint, reason } => {
                 let reason = format!("worker {worker}: {reason}");
                 self.coordinate(Event::WriteFailed(checkpoint, reason))
