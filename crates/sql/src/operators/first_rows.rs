@@ -83,21 +83,27 @@ impl FirstRows {
 }
 
 impl Firsts {
-    /// Takes in the rows that come before all others of their key so far; the answer is how many were late.
-    fn take_in(&mut self, batch: &RecordBatch, keys: &mut Vec<u32>) -> OperatorResult<u64> {
+    /// Stores each row that is the earliest of its key so far. Returns the number of rows before `watermark`,
+    /// which are late.
+    fn take_in(
+        &mut self,
+        batch: &RecordBatch,
+        watermark: Timestamp,
+        keys: &mut Vec<u32>,
+    ) -> OperatorResult<u64> {
         let times = millis(batch.column(self.time), "the time that rows are deduplicated by")?;
         self.table.intern(&key_columns(batch, &self.by)?, batch.num_rows(), keys)?;
         self.first.resize(self.table.capacity().max(self.first.len()), First::None);
         let mut late = 0;
         let mut best: BTreeMap<u32, (Timestamp, u32)> = BTreeMap::new();
         for (row, (time, key)) in (0u32..).zip(times.iter().zip(&*keys)) {
-            late += u64::from(*time < self.watermark);
+            late += u64::from(*time < watermark);
             let comes_first = match self.first[*key as usize] {
                 First::None => true,
                 First::Waits { time: first, .. } => *time < first,
                 First::Given(_) => false,
             };
-            if *time >= self.watermark && comes_first {
+            if *time >= watermark && comes_first {
                 let first = best.entry(*key).or_insert((*time, row));
                 if *time < first.0 {
                     *first = (*time, row);
@@ -228,7 +234,7 @@ impl ByKey for Firsts {
     fn add(&mut self, state: usize, rows: RecordBatch) -> OperatorResult<()> {
         let mut keys = Vec::new();
         if state == 1 {
-            return self.take_in(&rows, &mut keys).map(drop);
+            return self.take_in(&rows, MIN_WATERMARK, &mut keys).map(drop);
         }
         let times = rows.column(self.by.len()).as_primitive::<Int64Type>().values();
         self.table.intern(&rows.columns()[..self.by.len()], rows.num_rows(), &mut keys)?;
@@ -256,8 +262,11 @@ impl ByKey for Firsts {
         matches!(self.first[id as usize], First::Waits { .. })
     }
 
-    fn is_bound(&self, id: u32) -> bool {
-        self.has_pending_rows(id)
+    fn due(&self, id: u32) -> Timestamp {
+        match self.first[id as usize] {
+            First::Waits { time, .. } => time,
+            First::None | First::Given(_) => Timestamp::MAX,
+        }
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
@@ -287,7 +296,7 @@ impl ByKey for Firsts {
         _out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let mut keys = Vec::new();
-        let late = self.take_in(&batch, &mut keys)?;
+        let late = self.take_in(&batch, self.watermark, &mut keys)?;
         used.touch_without_renewal(&keys);
         if late > 0 {
             self.metrics.num_late_records_dropped.add(late);

@@ -23,6 +23,7 @@ mod over;
 mod parser;
 mod parser_depth;
 mod parser_errors;
+mod pending_rows;
 mod plan;
 mod plan_statements;
 mod plan_temporal;

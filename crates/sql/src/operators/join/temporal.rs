@@ -25,7 +25,7 @@ use super::row_store::{CapturedChunk, RowStore, split_extra};
 use super::state::{fingerprint, millis};
 use super::versions::{Marks, Versions};
 use crate::operators::calc::{changelog_schema, missing_row_kind};
-use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
+use crate::operators::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, Used};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::operators::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use crate::operators::spec::{JoinKind, TemporalJoinSpec};
@@ -33,6 +33,8 @@ use crate::operators::spec::{JoinKind, TemporalJoinSpec};
 const LEFT: &str = "left";
 const LEFT_TIME: &str = "the event time of the left of a temporal join";
 const RIGHT_TIME: &str = "the event time of the right of a temporal join";
+/// The approximate memory of a row's entry in the queue of its key, which has room for at least four.
+const PENDING_ROW_BYTES: usize = 48;
 
 /// Joins rows with versions.
 pub type TemporalJoin = Keyed<Temporal>;
@@ -258,10 +260,9 @@ impl Temporal {
         Ok(())
     }
 
-    /// The number of a row that waits among all that do, for a checkpoint.
-    fn arrival(&self) -> impl Fn(u32) -> i32 {
-        let oldest = self.waiting.iter().flatten().map(|(_, slot)| self.arrivals[*slot as usize]).min();
-        let oldest = oldest.unwrap_or_default();
+    /// Numbers the pending rows in `slots` by arrival, to store them. Only the order within a key matters.
+    fn arrival_among(&self, slots: impl Iterator<Item = u32>) -> impl Fn(u32) -> i32 {
+        let oldest = slots.map(|slot| self.arrivals[slot as usize]).min().unwrap_or_default();
         move |slot| i32::try_from(self.arrivals[slot as usize] - oldest).unwrap_or(i32::MAX)
     }
 
@@ -302,7 +303,7 @@ impl ByKey for Temporal {
         self.left = RowStore::new(&changelog_schema(&join.left, self.spec.left_changelog));
         self.versions.clear();
         (self.waiting, self.arrivals, self.timers) = (Vec::new(), Vec::new(), Vec::new());
-        self.by_time.clear();
+        self.by_time = BinaryHeap::new();
         Ok(())
     }
 
@@ -329,6 +330,8 @@ impl ByKey for Temporal {
             + self.versions.bytes(keys)
             + vector_bytes(&self.waiting, keys)
             + vector_bytes(&self.timers, keys)
+            + self.by_time.capacity() * size_of::<(i64, u32)>()
+            + self.left.len() * PENDING_ROW_BYTES
             + self.left.bytes()
             + vector_bytes(&self.arrivals, self.arrivals.len())
     }
@@ -337,13 +340,15 @@ impl ByKey for Temporal {
         if state < 2 {
             return self.versions.rows_of(state == 1, ids, owners);
         }
-        let mut slots = Vec::new();
+        let (mut slots, mut arrivals) = (Vec::new(), Vec::new());
         for (owner, id) in (0u32..).zip(ids) {
-            slots.extend(self.waiting[*id as usize].iter().map(|(_, slot)| *slot));
+            let of_key = self.waiting[*id as usize].iter().map(|(_, slot)| *slot);
+            slots.extend(of_key.clone());
+            arrivals.extend(of_key.clone().map(self.arrival_among(of_key)));
             owners.resize(slots.len(), owner);
         }
         let mut columns = self.left.gather(&slots)?;
-        columns.push(Arc::new(Int32Array::from_iter_values(slots.into_iter().map(self.arrival()))));
+        columns.push(Arc::new(Int32Array::from(arrivals)));
         Ok(columns)
     }
 
@@ -351,7 +356,10 @@ impl ByKey for Temporal {
         match state {
             0 => Some(self.versions.captured()),
             1 => None,
-            _ => Some(self.left.capture(Some(&self.arrival()))),
+            _ => {
+                let slots = self.waiting.iter().flatten().map(|(_, slot)| *slot);
+                Some(self.left.capture(Some(&self.arrival_among(slots))))
+            }
         }
     }
 
@@ -399,7 +407,12 @@ impl ByKey for Temporal {
     }
 
     fn is_bound(&self, id: u32) -> bool {
-        self.timers[id as usize].is_some()
+        let rows = self.waiting[id as usize].len() + self.versions.count(id);
+        self.timers[id as usize].is_some() && rows > MAX_SPILLED_PENDING_ROWS
+    }
+
+    fn due(&self, id: u32) -> Timestamp {
+        self.timers[id as usize].unwrap_or(Timestamp::MAX)
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {

@@ -218,6 +218,10 @@ impl Versions {
         Ok(())
     }
 
+    pub(crate) fn count(&self, key: u32) -> usize {
+        self.by_key[key as usize].len()
+    }
+
     pub(crate) fn is_empty(&self, key: u32) -> bool {
         self.by_key[key as usize].is_empty()
     }

@@ -436,7 +436,7 @@ impl Cold {
                 for (owner, (place, id)) in places.iter().enumerate() {
                     for (at, (rows, owners)) in rows.iter().enumerate() {
                         while owners.get(next[at]) == Some(&(owner as u32)) {
-                            format.begin(at, used.ttls.expiry(at, *id), &mut bytes);
+                            format.begin(at, used.ttls.spilled_expiry(state, at, *id), &mut bytes);
                             bytes.extend_from_slice(rows.row(next[at]).data());
                             out.push(*place, &bytes)?;
                             next[at] += 1;

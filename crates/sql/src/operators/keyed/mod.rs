@@ -17,6 +17,7 @@ mod footprint;
 mod held;
 mod layers;
 mod panes;
+mod pending;
 mod restore;
 mod ttl;
 mod unread;
@@ -44,6 +45,7 @@ pub(crate) use self::cold::tell_of_disk;
 pub(crate) use self::held::Held;
 use self::layers::Layers;
 pub(crate) use self::panes::{Name, Panes};
+pub(crate) use self::pending::{MAX_SPILLED_PENDING_ROWS, PendingRows};
 use self::unread::Unread;
 pub use self::used::Used;
 use super::aggregate::{Batches, Layout};
@@ -162,8 +164,8 @@ pub trait ByKey {
         self.forget(ids);
     }
 
-    /// Whether a key has rows that still wait to be processed. Its state does not expire while it has. Such a
-    /// key must be [bound](ByKey::is_bound).
+    /// Whether a key has rows that still wait to be processed. Its state does not expire while it has, and
+    /// processing them must renew its TTL. Such a key must be [due](ByKey::due) or [bound](ByKey::is_bound).
     fn has_pending_rows(&self, id: u32) -> bool {
         let _ = id;
         false
@@ -529,8 +531,13 @@ impl<S: ByKey> Operator<RecordBatch, RecordBatch> for Keyed<S> {
             }
             self.give_all(out)?;
         }
+        let previous = self.held.state.watermark().copied();
         self.held.state.on_watermark(watermark, &mut self.held.used, out)?;
         while self.held.wake(watermark)? {
+            // Reloaded keys see the same advance as those in memory: their rows have not become late.
+            if let Some((current, previous)) = self.held.state.watermark().zip(previous) {
+                *current = previous;
+            }
             self.held.state.on_watermark(watermark, &mut self.held.used, out)?;
         }
         Ok(self.held.state.forwards(watermark))

@@ -140,6 +140,12 @@ impl Ttls {
         self.index_of(state).map_or(Timestamp::MAX, |index| self.ttls[index].expiry(id))
     }
 
+    /// The expiry that a key is spilled with. One with pending rows has none until they are processed.
+    pub(super) fn spilled_expiry(&self, operator: &impl ByKey, state: usize, id: u32) -> Timestamp {
+        let expiry = self.expiry(state, id);
+        if expiry < Timestamp::MAX && operator.has_pending_rows(id) { Timestamp::MAX } else { expiry }
+    }
+
     /// The inverse of [`Ttls::expiry`], for keys that return to memory.
     pub(super) fn set_expiries(&mut self, state: usize, keys: impl Iterator<Item = (u32, Timestamp)>) {
         let Some(index) = self.index_of(state) else { return };

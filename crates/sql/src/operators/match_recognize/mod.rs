@@ -11,7 +11,7 @@ pub mod pattern;
 mod stored;
 pub mod values;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, AsArray, RecordBatch, UInt32Array};
@@ -31,7 +31,7 @@ use self::stored::damaged;
 use self::values::{Computed, Found};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::join::{fingerprint, key_types, millis, no_keys};
-use super::keyed::{ByKey, Declared, Keyed, Used};
+use super::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, PendingRows, Used};
 use super::keys::{GroupTable, key_columns};
 use super::spec::SortKey;
 
@@ -111,15 +111,13 @@ impl Events {
 struct Partition {
     events: Events,
     search: Search,
-    /// Rows that are not due.
-    waiting: usize,
     /// Attempts that are counted in [`Partitions::attempts`].
     counted: usize,
 }
 
 impl Partition {
     fn new(graph: &Graph) -> Self {
-        Self { events: Events::default(), search: Search::new(graph), waiting: 0, counted: 0 }
+        Self { events: Events::default(), search: Search::new(graph), counted: 0 }
     }
 }
 
@@ -137,8 +135,8 @@ pub struct Partitions {
     keys: GroupTable,
     rows: RowStore,
     converter: Option<RowConverter>,
-    /// By time: the partition and the event of rows that are not due, in their order of arrival.
-    waiting: BTreeMap<Timestamp, Vec<(u32, Event)>>,
+    /// The rows that are not due yet.
+    pending: PendingRows<Event>,
     partitions: Vec<Partition>,
     /// Of all partitions, as they were when last [tidied](Self::tidy).
     attempts: usize,
@@ -163,7 +161,7 @@ impl MatchRecognize {
             keys: no_keys(),
             rows: RowStore::new(&to_arrow_schema(&spec.input)),
             converter: None,
-            waiting: BTreeMap::new(),
+            pending: PendingRows::new(),
             partitions: Vec::new(),
             attempts: 0,
             deadlines: BTreeSet::new(),
@@ -218,11 +216,7 @@ impl Partitions {
     fn reserve(&mut self) {
         let partitions = self.keys.capacity().max(self.partitions.len());
         self.partitions.resize_with(partitions, || Partition::new(&self.graph));
-    }
-
-    fn wait(&mut self, key: u32, event: Event) {
-        self.partitions[key as usize].waiting += 1;
-        self.waiting.entry(event.time).or_default().push((key, event));
+        self.pending.reserve_keys(partitions);
     }
 
     /// Searches on with the next row of a partition.
@@ -294,7 +288,7 @@ impl Partitions {
             events.first += 1;
         }
         let partition = &mut self.partitions[key as usize];
-        let is_over = partition.events.rows.is_empty() && partition.waiting == 0;
+        let is_over = partition.events.rows.is_empty() && self.pending.count(key) == 0;
         let attempts = if is_over { 0 } else { partition.search.size() };
         self.attempts = self.attempts + attempts - std::mem::replace(&mut partition.counted, attempts);
         if is_over {
@@ -316,8 +310,7 @@ impl Partitions {
     /// Searches the rows that are due; the answer is the partitions in which something may have changed.
     fn advance(&mut self, now: Timestamp) -> OperatorResult<BTreeSet<u32>> {
         let mut touched = BTreeSet::new();
-        while let Some(entry) = self.waiting.first_entry().filter(|entry| *entry.key() <= now) {
-            let mut events = entry.remove();
+        while let Some((_, mut events)) = self.pending.pop_due(now) {
             if let Some(converter) = self.converter.as_ref().filter(|_| events.len() > 1) {
                 let slots: Vec<u32> = events.iter().map(|(_, event)| event.slot).collect();
                 let keys = self.spec.order.iter().map(|key| self.rows.column(key.column, &slots));
@@ -327,7 +320,6 @@ impl Partitions {
                 events = places.into_iter().map(|at| events[at]).collect();
             }
             for (key, event) in events {
-                self.partitions[key as usize].waiting -= 1;
                 self.search(key, event)?;
                 touched.insert(key);
             }
@@ -393,7 +385,7 @@ impl ByKey for Partitions {
         self.converter = (!order.is_empty()).then(converter).transpose()?;
         self.keys = GroupTable::new(&key_types(input, partition))?;
         self.rows = RowStore::new(&to_arrow_schema(input));
-        self.waiting.clear();
+        self.pending = PendingRows::new();
         self.deadlines.clear();
         (self.partitions, self.attempts) = (Vec::new(), 0);
         Ok(())
@@ -418,6 +410,7 @@ impl ByKey for Partitions {
     fn bytes(&self, more: usize) -> usize {
         self.keys.bytes(more)
             + vector_bytes(&self.partitions, self.keys.capacity_with(more))
+            + self.pending.bytes(self.keys.capacity_with(more))
             + self.rows.bytes()
             + self.rows.len() * size_of::<Event>()
             + (self.partitions.len() + self.attempts) * ATTEMPT_BYTES
@@ -459,7 +452,7 @@ impl ByKey for Partitions {
                 self.partitions[key as usize].events.rows.push_back(event);
                 touched.insert(key);
             } else {
-                self.wait(key, event);
+                self.pending.push(event.time, key, event);
             }
         }
         attempts.sort_by_key(|(key, ..)| *key);
@@ -481,14 +474,7 @@ impl ByKey for Partitions {
     }
 
     fn forget(&mut self, ids: &[u32]) {
-        if ids.iter().any(|id| self.partitions[*id as usize].waiting > 0) {
-            let gone: HashSet<u32> = ids.iter().copied().collect();
-            for (_, event) in self.waiting.values().flatten().filter(|(key, _)| gone.contains(key)) {
-                self.rows.remove(event.slot);
-            }
-            self.waiting.values_mut().for_each(|rows| rows.retain(|(key, _)| !gone.contains(key)));
-            self.waiting.retain(|_, rows| !rows.is_empty());
-        }
+        self.pending.remove_keys(ids, |event| self.rows.remove(event.slot));
         for id in ids {
             let partition = &mut self.partitions[*id as usize];
             let Partition { events, counted, .. } = std::mem::replace(partition, Partition::new(&self.graph));
@@ -503,25 +489,21 @@ impl ByKey for Partitions {
     }
 
     fn is_bound(&self, id: u32) -> bool {
-        self.partitions[id as usize].waiting > 0
+        self.pending.count(id) > MAX_SPILLED_PENDING_ROWS
     }
 
     fn due(&self, id: u32) -> Timestamp {
-        self.deadline(id).unwrap_or(Timestamp::MAX)
+        self.deadline(id).unwrap_or(Timestamp::MAX).min(self.pending.first_time_of(id))
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
         keys.apply(&mut self.partitions);
         self.attempts = self.partitions.iter().map(|partition| partition.counted).sum();
-        self.waiting.values_mut().for_each(|rows| {
-            rows.retain_mut(|(key, _)| keys.get(*key).map(|new| *key = new).is_some());
-        });
-        self.waiting.retain(|_, rows| !rows.is_empty());
+        self.pending.renumber(keys);
         let deadlines = std::mem::take(&mut self.deadlines).into_iter();
         self.deadlines = deadlines.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
         let held = self.partitions.iter_mut().flat_map(|partition| &mut partition.events.rows);
-        let waiting = self.waiting.values_mut().flatten().map(|(_, event)| event);
-        self.rows.keep(held.chain(waiting).map(|event| &mut event.slot)).map(drop)
+        self.rows.keep(held.chain(self.pending.rows_mut()).map(|event| &mut event.slot)).map(drop)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -561,7 +543,7 @@ impl ByKey for Partitions {
         }
         let events = self.events(batch, &times)?;
         used.touch(0, &Vec::from_iter(events.iter().map(|(key, _)| *key)));
-        events.into_iter().for_each(|(key, event)| self.wait(key, event));
+        events.into_iter().for_each(|(key, event)| self.pending.push(event.time, key, event));
         Ok(())
     }
 

@@ -1,6 +1,5 @@
 //! Attempts and rows as they are in a checkpoint.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::array::{
@@ -25,8 +24,7 @@ impl Partitions {
         let mut numbers = vec![0; self.rows.capacity()];
         let held = self.partitions.iter().flat_map(|partition| &partition.events.rows);
         held.zip(i32::MIN..0).for_each(|(event, number)| numbers[event.slot as usize] = number);
-        let waiting = self.waiting.values().flatten();
-        waiting.zip(0..).for_each(|((_, event), number)| numbers[event.slot as usize] = number);
+        self.pending.iter().zip(0..).for_each(|((_, event), number)| numbers[event.slot as usize] = number);
         numbers
     }
 
@@ -89,19 +87,12 @@ impl Partitions {
     /// The rows of some partitions, each with its number.
     pub(super) fn rows_of(&self, ids: &[u32], owners: &mut Vec<u32>) -> OperatorResult<Vec<ArrayRef>> {
         let mut all: Vec<(u32, i32, u32)> = Vec::new();
-        let mut waits = HashMap::new();
         for (owner, id) in (0..).zip(ids) {
             let Some(partition) = self.partitions.get(*id as usize) else { continue };
             let held = (i32::MIN..0).zip(&partition.events.rows);
             all.extend(held.map(|(number, event)| (owner, number, event.slot)));
-            if partition.waiting > 0 {
-                waits.insert(*id, owner);
-            }
-        }
-        if !waits.is_empty() {
-            let waiting = (0..).zip(self.waiting.values().flatten());
             all.extend(
-                waiting.filter_map(|(number, (key, event))| Some((*waits.get(key)?, number, event.slot))),
+                self.pending.of_key(*id).iter().map(|pending| (owner, pending.position, pending.row.slot)),
             );
         }
         self.rows.numbered(all, owners)

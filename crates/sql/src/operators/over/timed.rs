@@ -4,7 +4,7 @@
 //! frame begins with the partition, a row that the watermark has passed; else one that is not after the last row that was given. A partition whose
 //! last row has been out of every frame for a while is forgotten, and with it what was given.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use super::OverSpec;
 use crate::operators::aggregate::{Aggregates, Layout};
 use crate::operators::join::row_store::{CapturedChunk, RowStore, split_extra};
 use crate::operators::join::{fingerprint, key_types, millis, no_keys};
-use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
+use crate::operators::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, PendingRows, Used};
 use crate::operators::keys::{GroupTable, key_columns};
 use crate::operators::spec::Bound;
 
@@ -62,10 +62,8 @@ pub struct Frames {
     keys: GroupTable,
     aggregates: Aggregates,
     rows: RowStore,
-    /// By time: the partition and the slot of rows that are not due, in their order of arrival.
-    waiting: BTreeMap<Timestamp, Vec<(u32, u32)>>,
-    /// How many rows of each partition wait.
-    waits: Vec<u32>,
+    /// The slots of the rows that are not due yet.
+    pending: PendingRows<u32>,
     /// By partition, unless frames go back to the first row.
     frames: Vec<Held>,
     /// When partitions are forgotten.
@@ -141,8 +139,7 @@ impl TimedOver {
             aggregates: Aggregates::default(),
             rows: RowStore::new(&to_arrow_schema(&columns)),
             columns,
-            waiting: BTreeMap::new(),
-            waits: Vec::new(),
+            pending: PendingRows::new(),
             frames: Vec::new(),
             expiring: BTreeSet::new(),
             added: Vec::new(),
@@ -173,9 +170,7 @@ impl Frames {
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
         let mut turn = Turn::default();
-        while let Some(entry) = self.waiting.first_entry().filter(|entry| *entry.key() <= now) {
-            let (time, rows) = entry.remove_entry();
-            rows.iter().for_each(|(key, _)| self.waits[*key as usize] -= 1);
+        while let Some((time, rows)) = self.pending.pop_due(now) {
             self.enter(time, &rows, &mut turn);
             if turn.slots.len() >= OUTPUT_ROWS {
                 self.emit(&mut turn, used, out)?;
@@ -184,12 +179,6 @@ impl Frames {
         self.emit(&mut turn, used, out)?;
         self.drop_past_frames(now);
         Ok(())
-    }
-
-    /// A row waits for its time.
-    fn wait(&mut self, time: Timestamp, key: u32, slot: u32) {
-        self.waiting.entry(time).or_default().push((key, slot));
-        self.waits[key as usize] += 1;
     }
 
     /// Takes in rows; the answer is how many were late.
@@ -213,7 +202,7 @@ impl Frames {
         }
         let slots = self.rows.add(batch)?;
         for ((time, key), slot) in times.into_iter().zip(keys).zip(slots) {
-            self.wait(time, key, slot);
+            self.pending.push(time, key, slot);
             if let Reach::Time(reach) = self.reach {
                 self.keep_until(key, time, reach);
             }
@@ -231,7 +220,7 @@ impl Frames {
     fn reserve(&mut self) {
         let keys = self.keys.capacity();
         self.aggregates.grow(keys);
-        self.waits.resize(keys.max(self.waits.len()), 0);
+        self.pending.reserve_keys(keys);
         if self.slides() {
             self.frames.resize(keys.max(self.frames.len()), Held::default());
         }
@@ -327,7 +316,7 @@ impl Frames {
     fn numbered(&self) -> impl Iterator<Item = (i32, (u32, u32))> {
         let held = (0u32..).zip(&self.frames);
         let held = held.flat_map(|(key, held)| held.rows.iter().map(move |(_, slot)| (key, *slot)));
-        (i32::MIN..0).zip(held).chain((0..).zip(self.waiting.values().flatten().copied()))
+        (i32::MIN..0).zip(held).chain((0..).zip(self.pending.iter()))
     }
 
     fn add_results(&mut self, rows: &RecordBatch) -> OperatorResult<()> {
@@ -379,9 +368,8 @@ impl ByKey for Frames {
         self.keys = GroupTable::new(&key_types(&self.spec.input, &self.spec.partition))?;
         self.aggregates = Aggregates::new(&self.spec.aggregates, self.slides())?;
         self.rows = RowStore::new(&to_arrow_schema(&self.columns));
-        self.waiting.clear();
         self.expiring.clear();
-        (self.waits, self.frames) = (Vec::new(), Vec::new());
+        (self.pending, self.frames) = (PendingRows::new(), Vec::new());
         Ok(())
     }
 
@@ -405,7 +393,7 @@ impl ByKey for Frames {
         let keys = self.keys.capacity_with(more);
         self.keys.bytes(more)
             + self.aggregates.bytes(keys)
-            + vector_bytes(&self.waits, keys)
+            + self.pending.bytes(keys)
             + vector_bytes(&self.frames, if self.slides() { keys } else { 0 })
             + self.rows.bytes()
             + self.rows.len() * PLACE_BYTES
@@ -424,18 +412,11 @@ impl ByKey for Frames {
             return Ok(columns);
         }
         let mut all: Vec<(u32, i32, u32)> = Vec::new();
-        let mut waits = HashMap::new();
         for (owner, id) in (0..).zip(ids) {
             if let Some(held) = self.frames.get(*id as usize) {
                 all.extend((i32::MIN..0).zip(&held.rows).map(|(number, (_, slot))| (owner, number, *slot)));
             }
-            if self.waits[*id as usize] > 0 {
-                waits.insert(*id, owner);
-            }
-        }
-        if !waits.is_empty() {
-            let waiting = (0..).zip(self.waiting.values().flatten());
-            all.extend(waiting.filter_map(|(number, (key, slot))| Some((*waits.get(key)?, number, *slot))));
+            all.extend(self.pending.of_key(*id).iter().map(|pending| (owner, pending.position, pending.row)));
         }
         self.rows.numbered(all, owners)
     }
@@ -470,7 +451,7 @@ impl ByKey for Frames {
         for (number, time, key, slot) in added {
             match self.frames.get_mut(key as usize).filter(|_| number < 0) {
                 Some(held) => held.rows.push_back((time, slot)),
-                None => self.wait(time, key, slot),
+                None => self.pending.push(time, key, slot),
             }
         }
         Ok(())
@@ -482,21 +463,8 @@ impl ByKey for Frames {
 
     fn forget(&mut self, ids: &[u32]) {
         self.aggregates.grow(self.keys.capacity());
-        let gone: HashSet<u32> = ids.iter().copied().collect();
-        if ids.iter().any(|id| self.waits[*id as usize] > 0) {
-            for rows in self.waiting.values_mut() {
-                rows.retain(|(key, slot)| {
-                    let stays = !gone.contains(key);
-                    if !stays {
-                        self.rows.remove(*slot);
-                    }
-                    stays
-                });
-            }
-            self.waiting.retain(|_, rows| !rows.is_empty());
-        }
+        self.pending.remove_keys(ids, |slot| self.rows.remove(slot));
         for id in ids {
-            self.waits[*id as usize] = 0;
             if let Some(held) = self.frames.get_mut(*id as usize).map(std::mem::take) {
                 self.expiring.remove(&(held.expires, *id));
                 held.rows.iter().for_each(|(_, slot)| self.rows.remove(*slot));
@@ -511,33 +479,28 @@ impl ByKey for Frames {
     }
 
     fn has_pending_rows(&self, id: u32) -> bool {
-        self.waits[id as usize] > 0
+        self.pending.count(id) > 0
     }
 
     /// By processing time nobody wakes what is to be forgotten.
     fn is_bound(&self, id: u32) -> bool {
-        self.stamps || self.has_pending_rows(id)
+        self.stamps || self.pending.count(id) > MAX_SPILLED_PENDING_ROWS
     }
 
     fn due(&self, id: u32) -> Timestamp {
         let expires = self.frames.get(id as usize).map_or(MIN_WATERMARK, |held| held.expires);
-        if expires > MIN_WATERMARK { expires } else { Timestamp::MAX }
+        self.pending.first_time_of(id).min(if expires > MIN_WATERMARK { expires } else { Timestamp::MAX })
     }
 
     fn renumber(&mut self, keys: &Renumbering) -> OperatorResult<()> {
-        self.aggregates.grow(self.waits.len());
+        self.aggregates.grow(self.pending.key_capacity());
         self.aggregates.renumber(keys)?;
-        keys.apply(&mut self.waits);
+        self.pending.renumber(keys);
         keys.apply(&mut self.frames);
-        self.waiting.values_mut().for_each(|rows| {
-            rows.retain_mut(|(key, _)| keys.get(*key).map(|new| *key = new).is_some());
-        });
-        self.waiting.retain(|_, rows| !rows.is_empty());
         let expiring = std::mem::take(&mut self.expiring).into_iter();
         self.expiring = expiring.filter_map(|(time, key)| Some((time, keys.get(key)?))).collect();
         let held = self.frames.iter_mut().flat_map(|held| &mut held.rows).map(|(_, slot)| slot);
-        let waiting = self.waiting.values_mut().flatten().map(|(_, slot)| slot);
-        self.rows.keep(held.chain(waiting)).map(drop)
+        self.rows.keep(held.chain(self.pending.rows_mut())).map(drop)
     }
 
     fn watermark(&mut self) -> Option<&mut Timestamp> {
@@ -599,7 +562,7 @@ impl ByKey for Frames {
 
     fn next_processing_time(&self) -> Option<Timestamp> {
         // Rows of the same millisecond see each other.
-        let rows = self.waiting.first_key_value().map(|(time, _)| time.saturating_add(1));
+        let rows = self.pending.first_time().map(|time| time.saturating_add(1));
         let expiring = self.expiring.first().map(|(time, _)| time.saturating_add(1));
         [rows, expiring].into_iter().flatten().min().filter(|_| self.stamps)
     }

@@ -1,0 +1,145 @@
+//! Rows that wait for the watermark are spilled: a backlog stays within the memory budget, and every watermark
+//! emits the same rows as with unlimited memory, including late rows and under a state TTL.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_connectors::schema::Field;
+use streamkeeper_dataflow::operator::Operator;
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_dataflow::state::StateSegment;
+use streamkeeper_dataflow::time::{MAX_WATERMARK, ManualClock};
+use streamkeeper_sql::operators::first_rows::FirstRows;
+use streamkeeper_sql::operators::harness::{Harness, batch};
+use streamkeeper_sql::operators::join::TemporalJoin;
+use streamkeeper_sql::operators::match_recognize::MatchRecognize;
+use streamkeeper_sql::operators::over::timed::TimedOver;
+use streamkeeper_sql::operators::spec::{Bound, Frame, JoinKind, JoinSpec, TemporalJoinSpec};
+
+use crate::join_support::{Random, at, lines, sorted};
+use crate::{match_recognize, over};
+
+const BUDGET: usize = 256 << 10;
+const TTL_MS: i64 = 5_000;
+const TTL: Duration = Duration::from_millis(TTL_MS as u64);
+const KEYS: u64 = 2_500;
+const BACKLOG_BATCHES: u64 = 120;
+const BATCH_ROWS: u64 = 50;
+/// The event times of the backlog are below this.
+const SPAN_MS: u64 = 60_000;
+
+struct Input {
+    columns: Vec<Field>,
+    inputs: u64,
+    /// The columns after the key and the time.
+    values: fn(&mut Random) -> String,
+}
+
+impl Input {
+    fn push(&self, task: &mut Harness, random: &mut Random) {
+        let row = |_| {
+            let (key, time) = (random.below(KEYS), at(random.below(SPAN_MS) as i64));
+            format!("{key:0>400}|{time}|{}", (self.values)(random))
+        };
+        let rows: Vec<String> = (0..BATCH_ROWS).map(row).collect();
+        let rows = batch(&self.columns, false, &lines(&rows)).unwrap();
+        task.push(random.below(self.inputs) as usize, rows).unwrap();
+    }
+}
+
+/// Returns the sorted output of each watermark, and the most memory that the backlog was charged.
+fn run<O>(budget: usize, input: &Input, make: impl Fn() -> O) -> (Vec<Vec<String>>, usize)
+where
+    O: Operator<RecordBatch, RecordBatch> + 'static,
+{
+    let memory = Arc::new(StateMemory::new(budget, std::env::temp_dir()));
+    let open = |now, state: &[StateSegment]| {
+        Harness::restore_with_clock(Arc::new(ManualClock::new(now)), memory.clone(), make(), state, 0, 1)
+            .unwrap()
+    };
+    let (mut task, mut random, mut peak) = (open(0, &[]), Random(7), 0);
+    for round in 1..=BACKLOG_BATCHES {
+        input.push(&mut task, &mut random);
+        peak = peak.max(memory.used());
+        if round % 20 == 0 {
+            let state = task.checkpoint(true).unwrap();
+            if round == BACKLOG_BATCHES / 2 {
+                drop(task);
+                task = open(0, &state);
+            }
+        }
+    }
+    // The TTL passes while the watermark stands still. Pending rows must outlive it.
+    task.processing_time(3 * TTL_MS).unwrap();
+    let mut output = Vec::new();
+    for watermark in (0..SPAN_MS as i64).step_by(9_000).chain([MAX_WATERMARK]) {
+        // More and more of these rows are late.
+        input.push(&mut task, &mut random);
+        task.watermark(watermark).unwrap();
+        output.push(sorted(task.take()));
+    }
+    (output, peak)
+}
+
+fn assert_spills<O: Operator<RecordBatch, RecordBatch> + 'static>(input: &Input, make: impl Fn() -> O) {
+    let [(expected, unlimited), (spilled, limited)] =
+        [usize::MAX, BUDGET].map(|budget| run(budget, input, &make));
+    assert!(expected.iter().map(Vec::len).sum::<usize>() > 50, "the case emits too little");
+    assert!(spilled == expected, "spilling has changed the output");
+    assert!(unlimited > 8 * BUDGET && limited < 2 * BUDGET, "{limited} bytes in place of {unlimited}");
+}
+
+fn numbers(inputs: u64) -> Input {
+    Input {
+        columns: over::columns(),
+        inputs,
+        values: |random| format!("{}|{}", random.below(9), random.below(999)),
+    }
+}
+
+#[test]
+fn first_row_deduplication() {
+    assert_spills(&numbers(1), || FirstRows::new(over::columns(), vec![0], 1).with_ttl(TTL));
+}
+
+#[test]
+fn over_by_event_time() {
+    for (rows, start) in
+        [(false, Bound::Unbounded), (true, Bound::Offset(-2)), (false, Bound::Offset(-15_000))]
+    {
+        let spec = over::spec(Some(1), Frame { rows, start, end: Bound::Offset(0) });
+        assert_spills(&numbers(1), || TimedOver::new(spec.clone()).with_ttl(TTL));
+    }
+}
+
+#[test]
+fn temporal_join() {
+    let join = JoinSpec {
+        kind: JoinKind::Left,
+        left: over::columns(),
+        right: over::columns(),
+        left_keys: vec![0],
+        right_keys: vec![0],
+        condition: None,
+        output: [over::columns(), over::columns()].concat(),
+    };
+    let spec = TemporalJoinSpec {
+        join,
+        left_changelog: false,
+        right_changelog: false,
+        left_time: 1,
+        right_time: 1,
+        last_rows: false,
+    };
+    for ttl in [Duration::ZERO, TTL] {
+        assert_spills(&numbers(2), || TemporalJoin::new(spec.clone()).with_ttl(ttl));
+    }
+}
+
+#[test]
+fn patterns() {
+    let values = |random: &mut Random| [(); 3].map(|()| (random.below(9) > 0).to_string()).join("|");
+    let input = Input { columns: match_recognize::columns(), inputs: 1, values };
+    assert_spills(&input, || MatchRecognize::new(match_recognize::spec()));
+}
