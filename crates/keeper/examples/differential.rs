@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use streamkeeper_keeper::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
-use streamkeeper_keeper::client::{Answer, Client, Notification, Options, Reply};
-use streamkeeper_keeper::jute::Write;
-use streamkeeper_keeper::proto::{CreateRequest, Request, SetWatches, Stat, op};
+use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
+use streamkeeper_zk_client::client::{Answer, Client, Notification, Options, Reply};
+use streamkeeper_zk_client::jute::Write;
+use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, Stat, op};
 
 const SESSIONS: usize = 4;
 const DATA: [Option<&[u8]>; 4] = [None, Some(b""), Some(b"x"), Some(b"yyyyyyyyyy")];
@@ -365,7 +365,11 @@ impl Server {
     }
 
     /// A reply as text. A connection that the server closed is opened again.
-    fn describe(&mut self, who: usize, reply: streamkeeper_keeper::client::Result<Reply>) -> Result<String> {
+    fn describe(
+        &mut self,
+        who: usize,
+        reply: streamkeeper_zk_client::client::Result<Reply>,
+    ) -> Result<String> {
         match reply {
             Ok(reply) => {
                 let closes = matches!(reply.err, -6 | -115) && matches!(reply.op, 77 | op::AUTH);

@@ -4,16 +4,13 @@
 //! [`Warning`]; a value that makes no sense is a [`ConfigError`], with its file and line.
 //!
 //! Parts: [`properties`] (the file's syntax), `declared` (keys with kinds and defaults), `idle` (keys without effect), `settings` (values by
-//! key), `read` and `security` (keys to types), [`jaas`] (users of SASL), `listen` (addresses), `client` (what clients are told).
+//! key), `read` and `security` (keys to types), [`jaas`] (users of SASL), `listen` (addresses).
 
-mod client;
 mod declared;
 mod dynamic;
 mod ensemble;
 mod idle;
-pub mod jaas;
 mod listen;
-pub mod properties;
 mod quorum;
 mod read;
 mod security;
@@ -21,7 +18,6 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use client::ClientSettings;
 pub use declared::{DECLARED, Declared};
 pub use dynamic::DynamicFiles;
 pub use ensemble::Ensemble;
@@ -30,105 +26,21 @@ pub use listen::{Listen, Server};
 pub use quorum::{QuorumSasl, QuorumTls};
 pub(crate) use read::shown;
 pub use security::Security;
-pub use settings::Origin;
 pub use streamkeeper_tls::{ClientAuth, Secret, Settings as TlsSettings, Store, StoreKind};
+pub use streamkeeper_zk_client::config::{
+    ClientSettings, ConfigError, Origin, Result, Warning, WrongValue, jaas, properties,
+};
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use streamkeeper_zk_client::config::read_file;
 
 use crate::access::Access;
 use crate::authentication::{Authentication, SaslSettings};
 use crate::core::{self, CoreOptions, PrepOptions};
 pub use crate::storage::Compression;
-
-/// Why there is no configuration.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// A file cannot be read.
-    #[error("cannot read {what} {}: {source}", path.display())]
-    Read {
-        /// What the file is.
-        what: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// A broken escape sequence.
-    #[error("{}:{line}: `\\u` must be followed by four hexadecimal digits", path.display())]
-    Escape {
-        /// The file.
-        path: PathBuf,
-        /// The line.
-        line: usize,
-    },
-    /// A value that makes no sense.
-    #[error(transparent)]
-    Value(Box<WrongValue>),
-    /// Something that must be set is not.
-    #[error("{key} is not set: {need}")]
-    Missing {
-        /// The key.
-        key: &'static str,
-        /// What it is needed for.
-        need: &'static str,
-    },
-    /// Settings that contradict each other, or that this server cannot do.
-    #[error("{0}")]
-    Refused(String),
-    /// A JAAS file cannot be understood.
-    #[error("{file}:{line}: {problem}", file = path.display())]
-    Jaas {
-        /// The file.
-        path: PathBuf,
-        /// The line.
-        line: usize,
-        /// What is wrong there.
-        problem: String,
-    },
-}
-
-/// A value that makes no sense.
-#[derive(Debug, thiserror::Error)]
-#[error("{origin}: {key}={value}: {problem}; allowed: {allowed}")]
-pub struct WrongValue {
-    /// Where it stands.
-    pub origin: Origin,
-    /// The key.
-    pub key: String,
-    /// The value.
-    pub value: String,
-    /// What is wrong with it.
-    pub problem: String,
-    /// What would be right.
-    pub allowed: String,
-}
-
-/// The outcome of reading a configuration.
-pub type Result<T> = std::result::Result<T, ConfigError>;
-
-/// Something that the user should know, though the server starts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Warning {
-    /// Where the setting stands.
-    pub origin: Option<Origin>,
-    /// The key.
-    pub key: String,
-    /// What there is to know.
-    pub text: String,
-}
-
-impl fmt::Display for Warning {
-    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
-        if let Some(origin) = &self.origin {
-            write!(f, "{origin}: ")?;
-        }
-        write!(f, "{}: {}", self.key, self.text)
-    }
-}
 
 /// The configuration of a server. What is not set has ZooKeeper's default unless its description says otherwise.
 #[derive(Debug, Clone)]
@@ -439,10 +351,4 @@ impl Config {
             ..CoreOptions::default()
         }
     }
-}
-
-fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>> {
-    let bytes =
-        std::fs::read(path).map_err(|source| ConfigError::Read { what, path: path.to_owned(), source })?;
-    Ok(streamkeeper_text::to_utf8(bytes))
 }

@@ -8,8 +8,8 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-//! use streamkeeper_keeper::client::{Client, Create};
+//! use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+//! use streamkeeper_zk_client::client::{Client, Create};
 //! use streamkeeper_keeper::server::{Keeper, ServerOptions};
 //!
 //! let keeper = Keeper::start(ServerOptions::default())?;
@@ -48,22 +48,16 @@
 //! ```
 
 pub mod access;
-pub mod acl;
 pub mod admin;
 pub mod authentication;
 pub mod bench;
-pub mod client;
 pub mod config;
 pub mod core;
 pub mod digest;
 pub mod ensemble;
 pub mod four_letter;
-pub mod jute;
 pub mod metrics;
 pub mod owner;
-pub mod path;
-pub mod proto;
-pub mod sasl;
 pub mod server;
 pub mod session;
 pub mod shell;
@@ -74,3 +68,7 @@ pub mod tree;
 pub mod txn;
 pub mod txns;
 pub mod watch;
+
+// The server shares these with clients. Released programs name them by these paths.
+#[doc(hidden)]
+pub use streamkeeper_zk_client::{acl, client, jute, path, proto, sasl};

@@ -6,8 +6,8 @@ mod tests;
 
 use std::sync::Arc;
 
+use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
-use rustls::{ClientConfig, ServerConfig};
 use streamkeeper_net::http::Secured;
 use streamkeeper_tls::renewed::Renewed;
 pub use streamkeeper_tls::subject::is_name;
@@ -25,17 +25,6 @@ const CLIENTS: Names = Names {
     cipher_suites: "ssl.ciphersuites",
     client_auth: "ssl.clientAuth",
     any_host: "ssl.hostnameVerification=false",
-};
-
-/// Those of clients, which are written with their whole names.
-const OF_CLIENTS: Names = Names {
-    key_store: "zookeeper.ssl.keyStore.location",
-    trust_store: "zookeeper.ssl.trustStore.location",
-    revoked: "zookeeper.ssl.crl.location",
-    protocols: "zookeeper.ssl.enabledProtocols",
-    cipher_suites: "zookeeper.ssl.ciphersuites",
-    client_auth: "",
-    any_host: "zookeeper.ssl.hostnameVerification=false",
 };
 
 /// Those of the AdminServer.
@@ -97,11 +86,6 @@ impl ServerTls {
         let renewed = self.0.clone();
         Secured { config: Arc::new(move || renewed.current()), takes_plain }
     }
-}
-
-/// A client's side, by the settings that ZooKeeper's clients have.
-pub(crate) fn client(settings: &Settings) -> Result<Arc<ClientConfig>, Error> {
-    streamkeeper_tls::client(OF_CLIENTS, settings)
 }
 
 /// The identities of a client that has shown these certificates, which the handshake has verified.

@@ -10,9 +10,9 @@ use std::time::Duration;
 use streamkeeper_coordination::config::secret::Plain;
 use streamkeeper_files::private;
 use streamkeeper_keeper::authentication::DigestAlgorithm;
-use streamkeeper_keeper::client::{Client, Error as ClientError, Options};
 use streamkeeper_keeper::config::{Config, Ensemble, QuorumSasl, QuorumTls, Secret, TlsSettings};
 use streamkeeper_keeper::server::Keeper;
+use streamkeeper_zk_client::client::{Client, Error as ClientError, Options};
 
 use crate::hosts::Hosts;
 use crate::own_znodes::secret;

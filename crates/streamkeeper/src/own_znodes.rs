@@ -15,10 +15,10 @@ use std::time::Duration;
 use streamkeeper_cluster::config::ClusterConfig;
 use streamkeeper_dataflow::config::{Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST};
 use streamkeeper_files::private;
-use streamkeeper_keeper::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
 use streamkeeper_keeper::authentication::DigestAlgorithm;
-use streamkeeper_keeper::client::{Answer, Client, Error as ClientError};
-use streamkeeper_keeper::proto::{Code, Request};
+use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE, perms};
+use streamkeeper_zk_client::client::{Answer, Client, Error as ClientError};
+use streamkeeper_zk_client::proto::{Code, Request};
 use streamkeeper_zookeeper::Access;
 
 use crate::roles::Error;

@@ -4,8 +4,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Client, Create, Error, Options, Security, Tls};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create, Error, Options, Security, Tls};
 
 /// How long a server may take for each answer.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use streamkeeper_dataflow::config::{ZOOKEEPER_QUORUM, is_of_zookeeper_client};
-use streamkeeper_keeper::client::Servers;
 use streamkeeper_keeper::shell::{Options, Shell};
+use streamkeeper_zk_client::client::Servers;
 
 use crate::{Failure, cluster, screen};
 

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use streamkeeper_keeper::client::{Servers, Tls};
+use streamkeeper_zk_client::client::{Servers, Tls};
 use zookeeper_client::Stat;
 
 use crate::four_letter::four_letter_word_by;

@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 
-use streamkeeper_keeper::client::Tls;
 use streamkeeper_net::stream::{Stream, connect};
+use streamkeeper_zk_client::client::Tls;
 
 /// Answers are read up to here, in bytes.
 const MAX_ANSWER_BYTES: u64 = 256 << 10;

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use streamkeeper_keeper::client::Security;
+use streamkeeper_zk_client::client::Security;
 use zookeeper_client as zk;
 
 use crate::error::Error;

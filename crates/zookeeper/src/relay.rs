@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use streamkeeper_keeper::client::{Exchange, Security, Servers, explained, server_name, without_tls};
-use streamkeeper_keeper::jute::{Reader, Write};
-use streamkeeper_keeper::proto::{Code, ConnectResponse, ReplyHeader, Request, op, xid};
+use streamkeeper_zk_client::client::{Exchange, Security, Servers, explained, server_name, without_tls};
+use streamkeeper_zk_client::jute::{Reader, Write};
+use streamkeeper_zk_client::proto::{Code, ConnectResponse, ReplyHeader, Request, op, xid};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
@@ -162,7 +162,7 @@ impl Way {
         Ok(self.admits(&second).ok().flatten().map(|xid| (first, xid)))
     }
 
-    fn admits(&self, frame: &[u8]) -> streamkeeper_keeper::jute::Result<Option<i32>> {
+    fn admits(&self, frame: &[u8]) -> streamkeeper_zk_client::jute::Result<Option<i32>> {
         let mut reader = Reader::new(frame);
         let (xid, op, _) = (reader.int()?, reader.int()?, reader.int()?);
         let (scheme, shown) = (reader.string()?, reader.buffer()?.unwrap_or_default());
@@ -288,9 +288,9 @@ async fn read_frame(stream: &mut (impl AsyncRead + Unpin), limit: usize) -> io::
 mod tests {
     use std::io::{Read, Write as _};
 
-    use streamkeeper_keeper::client::Login;
-    use streamkeeper_keeper::config::Secret;
     use streamkeeper_keeper::server::{Keeper, ServerOptions};
+    use streamkeeper_zk_client::client::Login;
+    use streamkeeper_zk_client::config::Secret;
 
     use super::*;
 

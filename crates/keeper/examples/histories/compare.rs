@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::client::{Answer, Client, Options};
-use streamkeeper_keeper::proto::{Request, Stat};
+use streamkeeper_zk_client::client::{Answer, Client, Options};
+use streamkeeper_zk_client::proto::{Request, Stat};
 
 use super::visitor::BACK_WITHIN;
 use super::world::{Stop, World, wrong};

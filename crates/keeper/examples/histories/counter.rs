@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use streamkeeper_keeper::client::Answer;
-use streamkeeper_keeper::proto::{Code, Request};
+use streamkeeper_zk_client::client::Answer;
+use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::visitor::Visitor;
 use super::world::{Stop, wrong};

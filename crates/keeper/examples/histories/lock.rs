@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Answer, Create, check_request, create_request};
-use streamkeeper_keeper::proto::Request;
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Answer, Create, check_request, create_request};
+use streamkeeper_zk_client::proto::Request;
 
 use super::counter::number;
 use super::set::is_missing;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Answer, Create, Reply, create_request};
-use streamkeeper_keeper::proto::{Code, Request, Stat};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Answer, Create, Reply, create_request};
+use streamkeeper_zk_client::proto::{Code, Request, Stat};
 
 use super::register::{Ask, Event, Told, check_register};
 use super::visitor::Visitor;

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Answer, Create, create_request};
-use streamkeeper_keeper::proto::{Code, Request};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Answer, Create, create_request};
+use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::visitor::Visitor;
 use super::world::{Stop, lock, wrong};

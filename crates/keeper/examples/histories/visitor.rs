@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Client, Create, Error, Options, Reply, Session, create_request};
-use streamkeeper_keeper::proto::{Code, Request};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create, Error, Options, Reply, Session, create_request};
+use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::random::Random;
 use super::world::{Stop, World, wrong};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::client::Error;
+use streamkeeper_zk_client::client::Error;
 
 use super::queue::Items;
 use super::set::Elements;

@@ -1,12 +1,12 @@
 //! Security as it is configured: permissions, proofs of identity, keys and certificates.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
-use streamkeeper_tls::{ClientAuth, Settings as TlsSettings, Store, StoreKind};
+use streamkeeper_tls::Settings as TlsSettings;
+pub(super) use streamkeeper_zk_client::config::security::Login;
 
-use super::settings::{Setting, Settings};
-use super::{ConfigError, Result, Secret, jaas, read_file};
+use super::settings::Settings;
+use super::{ConfigError, Result, Secret, jaas};
 use crate::authentication::DigestAlgorithm;
 
 /// Who may do what, and how clients prove who they are.
@@ -153,86 +153,6 @@ fn enforced_schemes(s: &mut Settings, available: impl Fn(&str) -> bool) -> Resul
     }
 }
 
-/// A JAAS configuration: the file that `java.security.auth.login.config` names, or the text of `sasl.jaas.config`.
-pub(super) struct Login {
-    setting: Setting,
-    path: PathBuf,
-    sections: BTreeMap<String, Vec<jaas::Module>>,
-    /// The modules of a text without sections, which stand for any.
-    only: Option<Vec<jaas::Module>>,
-}
-
-/// The modules of a section that are for DIGEST-MD5.
-pub(super) struct Digest(Vec<jaas::Module>);
-
-impl Digest {
-    /// Who may prove to be whom.
-    pub(super) fn users(&self) -> BTreeMap<String, Secret> {
-        jaas::users(&self.0)
-    }
-
-    /// Whom to prove to be.
-    pub(super) fn login(&self) -> Option<(String, Secret)> {
-        let options = &self.0.first()?.options;
-        Some((options.get("username")?.clone(), Secret(options.get("password")?.clone())))
-    }
-}
-
-impl Login {
-    /// `None`: there is none.
-    pub(super) fn take(s: &mut Settings) -> Result<Option<Login>> {
-        let Some(setting) = s.take("java.security.auth.login.config").or_else(|| s.take("sasl.jaas.config"))
-        else {
-            return Ok(None);
-        };
-        let inline = setting.value.contains(';');
-        let path = PathBuf::from(if inline { "sasl.jaas.config" } else { &setting.value });
-        let text = match inline {
-            true => setting.value.clone(),
-            false => String::from_utf8_lossy(&read_file("the JAAS configuration", &path)?).into_owned(),
-        };
-        let wrong = |problem: jaas::Problem| ConfigError::Jaas {
-            path: path.clone(),
-            line: problem.line,
-            problem: problem.text,
-        };
-        let (mut sections, mut only) = (BTreeMap::new(), None);
-        match inline && !text.contains('{') {
-            true => only = Some(vec![jaas::parse_module(&text).map_err(wrong)?]),
-            false => sections = jaas::parse(&text).map_err(wrong)?,
-        }
-        Ok(Some(Login { setting, path, sections, only }))
-    }
-
-    /// Whether there is such a section.
-    pub(super) fn has(&self, section: &str) -> bool {
-        self.modules(section).is_some()
-    }
-
-    fn modules(&self, section: &str) -> Option<&Vec<jaas::Module>> {
-        self.only.as_ref().or_else(|| self.sections.get(section))
-    }
-
-    /// What is wrong with a section.
-    pub(super) fn wrong(&self, section: &str, problem: &str) -> ConfigError {
-        ConfigError::Refused(format!("{}: section `{section}` {problem}", self.path.display()))
-    }
-
-    /// A section that must be there, and for DIGEST-MD5.
-    pub(super) fn digest(&self, section: &str) -> Result<Digest> {
-        let modules = self.modules(section).ok_or_else(|| self.wrong(section, "is missing"))?;
-        let digest: Vec<jaas::Module> =
-            modules.iter().filter(|module| module.class.ends_with("DigestLoginModule")).cloned().collect();
-        match digest.is_empty() {
-            true => Err(self.wrong(
-                section,
-                "has no org.apache.zookeeper.server.auth.DigestLoginModule: SASL speaks DIGEST-MD5 only",
-            )),
-            false => Ok(Digest(digest)),
-        }
-    }
-}
-
 fn sasl_users(
     s: &mut Settings,
     login: Option<&Login>,
@@ -268,62 +188,6 @@ fn sasl_users(
 
 /// Keys and certificates. `prefix`: how their keys begin; `reload`: the key that says whether files are read again when they change.
 pub(super) fn tls(s: &mut Settings, prefix: &str, reload: &str) -> Result<TlsSettings> {
-    for key in ["ocsp", "clientHostnameVerification"] {
-        if let Some(setting) = s.take(&format!("{prefix}{key}"))
-            && setting.flag()?
-        {
-            return Err(setting.wrong("this server cannot check that of others' certificates", "false"));
-        }
-    }
-    let lists = s.path(&format!("{prefix}crl.location"));
-    let revoked = match s.take(&format!("{prefix}crl")) {
-        None => lists,
-        Some(setting) => match (setting.flag()?, lists) {
-            (false, _) => None,
-            (true, None) => {
-                let need = format!(
-                    "this server fetches no lists of revoked certificates: name a file with {prefix}crl.location"
-                );
-                return Err(setting.wrong(&need, "false"));
-            }
-            (true, lists) => lists,
-        },
-    };
-    Ok(TlsSettings {
-        key_store: store(s, &format!("{prefix}keyStore"))?,
-        trust_store: store(s, &format!("{prefix}trustStore"))?,
-        revoked,
-        cipher_suites: s.list(&format!("{prefix}ciphersuites")).unwrap_or_default(),
-        protocols: s.list(&format!("{prefix}enabledProtocols")).unwrap_or_default(),
-        client_auth: client_auth(s, prefix)?,
-        fixed: !s.flag(reload)?,
-        ..TlsSettings::default()
-    })
-}
-
-fn client_auth(s: &mut Settings, prefix: &str) -> Result<ClientAuth> {
-    let Some(setting) = s.take(&format!("{prefix}clientAuth")) else { return Ok(ClientAuth::Need) };
-    match setting.value.to_ascii_lowercase().as_str() {
-        "" | "need" => Ok(ClientAuth::Need),
-        "want" => Ok(ClientAuth::Want),
-        "none" => Ok(ClientAuth::None),
-        _ => Err(setting.wrong("no such choice", "need, want, none")),
-    }
-}
-
-fn store(s: &mut Settings, prefix: &str) -> Result<Option<Store>> {
-    let kind = match s.take(&format!("{prefix}.type")) {
-        None => None,
-        Some(setting) => match setting.value.to_ascii_uppercase().as_str() {
-            "" => None,
-            "PEM" => Some(StoreKind::Pem),
-            "JKS" => Some(StoreKind::Jks),
-            "PKCS12" => Some(StoreKind::Pkcs12),
-            _ => return Err(setting.wrong("no such format here", "PEM, JKS, PKCS12")),
-        },
-    };
-    let password = s.text(&format!("{prefix}.password")).map(Secret);
-    let password_path = s.path(&format!("{prefix}.passwordPath"));
-    let location = s.path(&format!("{prefix}.location"));
-    Ok(location.map(|location| Store { location, kind, password, password_path, ..Store::default() }))
+    let tls = streamkeeper_zk_client::config::security::tls(s, prefix)?;
+    Ok(TlsSettings { fixed: !s.flag(reload)?, ..tls })
 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Client, Create, Options};
 use streamkeeper_keeper::core::CoreOptions;
-use streamkeeper_keeper::proto::Code;
 use streamkeeper_keeper::server::{AnyDisk, Keeper, ServerOptions, StorageOptions};
 use streamkeeper_keeper::storage::sim::SimDisk;
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create, Options};
+use streamkeeper_zk_client::proto::Code;
 
 #[test]
 fn writes_are_refused_until_there_is_room_reads_are_served_and_no_session_expires() {

@@ -11,10 +11,10 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use streamkeeper_keeper::admin::{AdminOptions, MetricsOptions};
 use streamkeeper_keeper::config::Config;
-use streamkeeper_keeper::proto::{ConnectRequest, op};
 use streamkeeper_keeper::server::{Keeper, ServerOptions, StorageOptions};
 use streamkeeper_keeper::storage::Compression;
 use streamkeeper_keeper::tls;
+use streamkeeper_zk_client::proto::{ConnectRequest, op};
 
 /// How often each is tried: without an answer before the end, four of five fail.
 const TIMES: usize = 20;

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Client, Create, Wire};
-use streamkeeper_keeper::proto::ConnectRequest;
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create, Wire};
+use streamkeeper_zk_client::proto::ConnectRequest;
 
 const SERVES: &str = "KEEPER_TEST_SERVES";
 const WAIT: Duration = Duration::from_secs(60);

@@ -6,14 +6,14 @@ mod entries;
 use std::io::Read as _;
 use std::path::Path;
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::jute::Write;
-use streamkeeper_keeper::proto::{CreateRequest, Request, SetWatches, op};
 use streamkeeper_keeper::storage::sim::SimDisk;
 use streamkeeper_keeper::storage::snapshot::{self, Compression};
 use streamkeeper_keeper::storage::{Disk, TxnLog};
 use streamkeeper_keeper::tree::Tree;
 use streamkeeper_keeper::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnDigest, TxnHeader};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::jute::Write;
+use streamkeeper_zk_client::proto::{CreateRequest, Request, SetWatches, op};
 
 /// How many mutated inputs each function is fed.
 const COUNT: usize = 2000;

@@ -4,12 +4,12 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{AddWatchMode, Client, Create, Options, Wire};
 use streamkeeper_keeper::core::CoreOptions;
-use streamkeeper_keeper::jute::{Reader, Write};
-use streamkeeper_keeper::proto::{Code, ConnectRequest, ReplyHeader, op};
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{AddWatchMode, Client, Create, Options, Wire};
+use streamkeeper_zk_client::jute::{Reader, Write};
+use streamkeeper_zk_client::proto::{Code, ConnectRequest, ReplyHeader, op};
 
 const WAIT: Duration = Duration::from_secs(20);
 
@@ -23,7 +23,7 @@ fn connect(address: &str) -> Client {
     Client::connect(address, WAIT).unwrap()
 }
 
-fn code<T: std::fmt::Debug>(result: streamkeeper_keeper::client::Result<T>) -> Option<Code> {
+fn code<T: std::fmt::Debug>(result: streamkeeper_zk_client::client::Result<T>) -> Option<Code> {
     result.unwrap_err().code()
 }
 
@@ -106,7 +106,7 @@ fn deep_and_long_paths() {
         if sent < 3000 && client.unanswered() < 100 {
             sent += 1;
             let path = &deep[..2 * sent];
-            let create = streamkeeper_keeper::client::create_request(
+            let create = streamkeeper_zk_client::client::create_request(
                 path,
                 None,
                 OPEN_ACL_UNSAFE.clone(),
@@ -177,7 +177,7 @@ fn throttled_requests_are_not_lost() {
         for at in 0..200 {
             let path = format!("/{number}-{at}");
             let create = Create::Persistent;
-            let request = streamkeeper_keeper::client::create_request(
+            let request = streamkeeper_zk_client::client::create_request(
                 &path,
                 None,
                 OPEN_ACL_UNSAFE.clone(),

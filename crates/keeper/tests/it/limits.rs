@@ -5,17 +5,17 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use streamkeeper_keeper::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE};
 use streamkeeper_keeper::admin::AdminOptions;
 use streamkeeper_keeper::core::{ConnectionThrottle, Core, CoreOptions, Limits, Now, Phase};
-use streamkeeper_keeper::jute::{Reader, Write};
-use streamkeeper_keeper::proto::{
-    Code, ConnectRequest, CreateRequest, ReplyHeader, Request, SetWatches, op, xid,
-};
 use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_keeper::tree::Tree;
 use streamkeeper_keeper::txn::LoggedTxn;
 use streamkeeper_keeper::watch::ConnectionId;
+use streamkeeper_zk_client::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE};
+use streamkeeper_zk_client::jute::{Reader, Write};
+use streamkeeper_zk_client::proto::{
+    Code, ConnectRequest, CreateRequest, ReplyHeader, Request, SetWatches, op, xid,
+};
 
 struct Server(Core);
 

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use streamkeeper_keeper::acl::{Acl, Id, OPEN_ACL_UNSAFE};
 use streamkeeper_keeper::storage::sim::SimDisk;
 use streamkeeper_keeper::storage::snapshot::{self, Compression};
 use streamkeeper_keeper::storage::*;
 use streamkeeper_keeper::tree::Tree;
 use streamkeeper_keeper::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnDigest, TxnHeader};
+use streamkeeper_zk_client::acl::{Acl, Id, OPEN_ACL_UNSAFE};
 
 const DIR: &str = "/data/version-2";
 

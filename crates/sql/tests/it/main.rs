@@ -37,5 +37,3 @@ mod ttl;
 mod upgrade;
 mod wide_keys;
 mod window;
-mod zookeeper;
-mod zookeeper_joins;

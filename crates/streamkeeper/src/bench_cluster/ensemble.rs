@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamkeeper_keeper::client::Wire;
+use streamkeeper_zk_client::client::Wire;
 use streamkeeper_zookeeper::read_digests;
 
 use super::consistency::{self, Replicas};
@@ -43,7 +43,7 @@ fn ask(server: &str, word: &str) -> Result<String, String> {
         wire.read_to_end(PATIENCE)
     };
     let answer =
-        asked().map_err(|e: streamkeeper_keeper::client::Error| format!("ZooKeeper at {server}: {e}"))?;
+        asked().map_err(|e: streamkeeper_zk_client::client::Error| format!("ZooKeeper at {server}: {e}"))?;
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 

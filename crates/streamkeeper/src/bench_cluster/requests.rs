@@ -7,10 +7,10 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Client, Create, Options};
-use streamkeeper_keeper::jute::Write as _;
-use streamkeeper_keeper::proto::{ConnectRequest, Request};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create, Options};
+use streamkeeper_zk_client::jute::Write as _;
+use streamkeeper_zk_client::proto::{ConnectRequest, Request};
 
 use super::histogram::Histogram;
 use super::measure::{Figure, Latency, SLICES};
@@ -67,7 +67,7 @@ impl Target {
             let server = client.peer()?.to_string();
             Ok(Self { server, path, client })
         };
-        made().map_err(|e: streamkeeper_keeper::client::Error| format!("ZooKeeper at {servers}: {e}"))
+        made().map_err(|e: streamkeeper_zk_client::client::Error| format!("ZooKeeper at {servers}: {e}"))
     }
 
     /// Removes the znode.

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use streamkeeper_coordination::layout::{JobPart, Layout};
-use streamkeeper_keeper::acl::perms;
-use streamkeeper_keeper::client::{Client, Error};
-use streamkeeper_keeper::proto::Code;
 use streamkeeper_net::blocking::{self, Body, Request};
 use streamkeeper_net::client::{ClientSettings, trusting};
+use streamkeeper_zk_client::acl::perms;
+use streamkeeper_zk_client::client::{Client, Error};
+use streamkeeper_zk_client::proto::Code;
 use streamkeeper_zookeeper::Options;
 
 use super::facts::{

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::client::Error;
+use streamkeeper_zk_client::client::Error;
 
 use super::sheet::Line;
 use crate::probe::{self, connect, median, read_latencies, scratch, write_latencies};

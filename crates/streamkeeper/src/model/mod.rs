@@ -205,7 +205,7 @@ fn election(args: &ElectionArgs) -> Result<Sheet, Failure> {
 }
 
 fn znode(args: &ZnodeArgs) -> Result<Sheet, Failure> {
-    if !streamkeeper_keeper::path::is_valid(&args.name) {
+    if !streamkeeper_zk_client::path::is_valid(&args.name) {
         return Err(Failure::usage(format!("--name: {:?} is no path of a znode", args.name)));
     }
     Ok(Sheet {

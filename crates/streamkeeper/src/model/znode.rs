@@ -1,6 +1,6 @@
 //! What a znode is: pure.
 
-use streamkeeper_keeper::proto::StatPersisted;
+use streamkeeper_zk_client::proto::StatPersisted;
 
 use super::sheet::Line;
 

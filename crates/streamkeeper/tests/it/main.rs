@@ -30,3 +30,5 @@ mod support;
 mod terminal;
 mod typed_config;
 mod verbs;
+mod zookeeper_joins;
+mod zookeeper_tables;

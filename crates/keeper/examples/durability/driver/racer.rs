@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Answer, Client, Create, Reply, create_request};
-use streamkeeper_keeper::proto::{Code, Request};
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Answer, Client, Create, Reply, create_request};
+use streamkeeper_zk_client::proto::{Code, Request};
 
 use super::random::Random;
 use super::register::{Ask, Event, State, Told};

@@ -6,9 +6,9 @@
 
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Client, Create, Session, create_request};
-use streamkeeper_keeper::proto::Request;
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Client, Create, Session, create_request};
+use streamkeeper_zk_client::proto::Request;
 
 use super::random::Random;
 use super::world::{Stop, World, client_options, wrong};

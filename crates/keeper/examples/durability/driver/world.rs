@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use streamkeeper_keeper::client::{Client, Error, Options, Session};
+use streamkeeper_zk_client::client::{Client, Error, Options, Session};
 
 /// Why a thread's work is interrupted.
 #[derive(Debug)]

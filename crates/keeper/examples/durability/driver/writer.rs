@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_keeper::client::{Answer, Client};
-use streamkeeper_keeper::proto::Request;
+use streamkeeper_zk_client::client::{Answer, Client};
+use streamkeeper_zk_client::proto::Request;
 
 use super::model::{Model, Node, Outcome, Write, explain};
 use super::random::Random;

@@ -14,7 +14,6 @@ use super::Problem;
 use crate::config::TlsSettings;
 use crate::storage::Recovered;
 use crate::storage::snapshot::{self, Compression};
-use crate::tls;
 
 /// `admin.serverPort` unless it is configured.
 const DEFAULT_PORT: u16 = 8080;
@@ -50,7 +49,7 @@ impl Admin {
     ) -> Result<Self, Problem> {
         let urls = urls(address, servers);
         let tls: Tls = if urls.iter().any(|url| url.starts_with("https:")) {
-            let tls = tls::client(tls).map_err(|error| Problem::Other(error.to_string()))?;
+            let tls = crate::client::tls_config(tls).map_err(|error| Problem::Other(error.to_string()))?;
             Arc::new(move || Ok(tls.clone()))
         } else {
             trusting(None)

@@ -5,14 +5,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::sync::Arc;
 
-use streamkeeper_keeper::acl::OPEN_ACL_UNSAFE;
-use streamkeeper_keeper::client::{Answer, Create, Reply, create_request};
 use streamkeeper_keeper::core::{Core, CoreOptions, Now, Phase};
-use streamkeeper_keeper::jute::{Reader, Write as _};
-use streamkeeper_keeper::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request, op, xid};
 use streamkeeper_keeper::storage::{
     Compression, DataDirs, Disk, LogOptions, RecoverOptions, StorageError, TxnLog, purge, recover, snapshot,
 };
+use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
+use streamkeeper_zk_client::client::{Answer, Create, Reply, create_request};
+use streamkeeper_zk_client::jute::{Reader, Write as _};
+use streamkeeper_zk_client::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request, op, xid};
 
 use super::oracle::{Effect, Oracle};
 use crate::driver::model::{Model, Outcome};

@@ -16,6 +16,7 @@ impl RequestHeader {
     pub const BYTES: usize = 8;
 
     /// Reads a header.
+    #[inline]
     pub fn read(reader: &mut Reader) -> Result<Self> {
         Ok(RequestHeader { xid: reader.int()?, op: reader.int()? })
     }
@@ -34,11 +35,13 @@ pub struct ReplyHeader {
 
 impl ReplyHeader {
     /// Reads a header.
+    #[inline]
     pub fn read(reader: &mut Reader) -> Result<Self> {
         Ok(ReplyHeader { xid: reader.int()?, zxid: reader.long()?, err: reader.int()? })
     }
 
     /// Writes a header.
+    #[inline]
     pub fn write(&self, out: &mut Vec<u8>) {
         out.int(self.xid);
         out.long(self.zxid);
@@ -62,11 +65,13 @@ impl MultiHeader {
     pub const END: MultiHeader = MultiHeader { op: -1, done: true, err: -1 };
 
     /// Reads a header.
+    #[inline]
     pub fn read(reader: &mut Reader) -> Result<Self> {
         Ok(MultiHeader { op: reader.int()?, done: reader.boolean()?, err: reader.int()? })
     }
 
     /// Writes a header.
+    #[inline]
     pub fn write(&self, out: &mut Vec<u8>) {
         out.int(self.op);
         out.boolean(self.done);

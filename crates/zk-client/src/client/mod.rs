@@ -5,11 +5,11 @@
 //! helpers (module `operations`). [`Wire`] below it sends and reads any bytes. Nothing reconnects by itself: [`Client::reconnect`] does.
 
 mod address;
-mod answer;
 mod chroot;
 mod error;
 mod keep_alive;
 mod operations;
+mod response;
 mod security;
 #[cfg(test)]
 mod tests;
@@ -19,10 +19,10 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 pub use address::{DEFAULT_PORT, Servers};
-pub use answer::{Answer, Identity, Notification, Part, Reply};
 pub use error::{Error, Result, Unanswered};
 pub use operations::{AddWatchMode, Create, check_request, create_request};
-pub use security::{Exchange, Login, Security, Tls, explained, server_name, without_tls};
+pub use response::{Answer, Identity, Notification, Part, Reply};
+pub use security::{Exchange, Login, Security, Tls, explained, server_name, tls_config, without_tls};
 pub use wire::Wire;
 
 use crate::jute::{JuteError, Reader, Write};

@@ -10,7 +10,7 @@ use streamkeeper_keeper::server::{Keeper, ServerOptions};
 use streamkeeper_zookeeper::block_on;
 
 use self::port::free_address;
-use crate::zookeeper::{World, cancel};
+use crate::zookeeper_tables::{World, cancel};
 
 const RATES: &str = "currency STRING, rate BIGINT, tier STRING, mtime TIMESTAMP_LTZ(3) METADATA VIRTUAL, WATERMARK FOR mtime \
                      AS mtime, PRIMARY KEY (currency) NOT ENFORCED";

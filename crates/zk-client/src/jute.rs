@@ -55,26 +55,31 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// A reader at the start of `bytes`.
+    #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
         Reader { bytes, at: 0 }
     }
 
     /// Offset of the next field.
+    #[inline]
     pub fn position(&self) -> usize {
         self.at
     }
 
     /// What has not been read.
+    #[inline]
     pub fn rest(&self) -> &'a [u8] {
         &self.bytes[self.at..]
     }
 
     /// Whether all has been read.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.at == self.bytes.len()
     }
 
     /// The next `wanted` bytes.
+    #[inline]
     pub fn take(&mut self, wanted: usize) -> Result<&'a [u8]> {
         let rest = self.rest();
         if rest.len() < wanted {
@@ -84,6 +89,7 @@ impl<'a> Reader<'a> {
         Ok(&rest[..wanted])
     }
 
+    #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let mut array = [0; N];
         array.copy_from_slice(self.take(N)?);
@@ -91,26 +97,31 @@ impl<'a> Reader<'a> {
     }
 
     /// A signed byte.
+    #[inline]
     pub fn byte(&mut self) -> Result<i8> {
         Ok(i8::from_be_bytes(self.array()?))
     }
 
     /// A boolean: any byte but zero is true.
+    #[inline]
     pub fn boolean(&mut self) -> Result<bool> {
         Ok(self.byte()? != 0)
     }
 
     /// A 32-bit integer.
+    #[inline]
     pub fn int(&mut self) -> Result<i32> {
         Ok(i32::from_be_bytes(self.array()?))
     }
 
     /// A 64-bit integer.
+    #[inline]
     pub fn long(&mut self) -> Result<i64> {
         Ok(i64::from_be_bytes(self.array()?))
     }
 
     /// A buffer, or null.
+    #[inline]
     pub fn buffer(&mut self) -> Result<Option<&'a [u8]>> {
         let at = self.at;
         match self.int()? {
@@ -123,11 +134,13 @@ impl<'a> Reader<'a> {
     }
 
     /// A string, or null. Bytes that are not UTF-8 become U+FFFD, as in Java.
+    #[inline]
     pub fn string_or_null(&mut self) -> Result<Option<Cow<'a, str>>> {
         Ok(self.buffer()?.map(String::from_utf8_lossy))
     }
 
     /// A string that must not be null.
+    #[inline]
     pub fn string(&mut self) -> Result<Cow<'a, str>> {
         let at = self.at;
         self.string_or_null()?.ok_or(JuteError::Null { at })
@@ -135,6 +148,7 @@ impl<'a> Reader<'a> {
 
     /// The number of elements of a vector, or null; a negative number counts as none, as in Java. Each element takes at least one byte,
     /// which bounds the number.
+    #[inline]
     pub fn vector(&mut self) -> Result<Option<usize>> {
         let at = self.at;
         match self.int()? {
@@ -148,6 +162,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A vector of strings; null counts as empty.
+    #[inline]
     pub fn strings(&mut self) -> Result<Vec<Cow<'a, str>>> {
         let count = self.vector()?.unwrap_or(0);
         (0..count).map(|_| self.string()).collect()
@@ -171,22 +186,27 @@ pub trait Write {
 }
 
 impl Write for Vec<u8> {
+    #[inline]
     fn byte(&mut self, value: i8) {
         self.extend_from_slice(&value.to_be_bytes());
     }
 
+    #[inline]
     fn boolean(&mut self, value: bool) {
         self.push(value.into());
     }
 
+    #[inline]
     fn int(&mut self, value: i32) {
         self.extend_from_slice(&value.to_be_bytes());
     }
 
+    #[inline]
     fn long(&mut self, value: i64) {
         self.extend_from_slice(&value.to_be_bytes());
     }
 
+    #[inline]
     fn buffer(&mut self, value: Option<&[u8]>) {
         match value {
             None => self.int(-1),
@@ -197,12 +217,14 @@ impl Write for Vec<u8> {
         }
     }
 
+    #[inline]
     fn string(&mut self, value: &str) {
         self.buffer(Some(value.as_bytes()));
     }
 }
 
 /// A length as jute writes it. Frames are bounded far below 2 GiB; a longer one would be a defect of the caller.
+#[inline]
 pub fn length_as_int(length: usize) -> i32 {
     i32::try_from(length).expect("records are bounded far below 2 GiB")
 }

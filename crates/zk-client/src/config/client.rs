@@ -57,7 +57,8 @@ fn of(s: &mut Settings) -> Result<ClientSettings> {
     let host =
         if s.flag_or("ssl.hostnameVerification", true)? { HostCheck::Always } else { HostCheck::Never };
     let protocol = s.text("ssl.protocol");
-    let mut tls = TlsSettings { host, ..tls(s, "ssl.", "client.certReload")? };
+    let stores = tls(s, "ssl.")?;
+    let mut tls = TlsSettings { host, fixed: !s.flag_or("client.certReload", true)?, ..stores };
     if let Some(protocol) = protocol.filter(|name| tls.protocols.is_empty() && name != "TLS") {
         tls.protocols.push(protocol);
     }

@@ -8,6 +8,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
 use streamkeeper_net::stream::Stream;
+use streamkeeper_tls::Names;
 use streamkeeper_tls::renewed::Renewed;
 
 use super::{Error, Result};
@@ -18,6 +19,17 @@ use crate::sasl::SaslClient;
 
 /// What a port without TLS makes of the first bytes of it: the connection is closed, or the answer is none.
 const PLAIN: &str = "there is no TLS at this port: name the one that has it (secureClientPort), or set zookeeper.client.secure=false";
+
+/// Those of clients, which are written with their whole names.
+const OF_CLIENTS: Names = Names {
+    key_store: "zookeeper.ssl.keyStore.location",
+    trust_store: "zookeeper.ssl.trustStore.location",
+    revoked: "zookeeper.ssl.crl.location",
+    protocols: "zookeeper.ssl.enabledProtocols",
+    cipher_suites: "zookeeper.ssl.ciphersuites",
+    client_auth: "",
+    any_host: "zookeeper.ssl.hostnameVerification=false",
+};
 
 /// How to get to servers.
 #[derive(Debug, Clone, Default)]
@@ -65,7 +77,7 @@ impl Tls {
     /// When a file or a setting does not do.
     pub fn new(settings: &TlsSettings) -> std::result::Result<Tls, streamkeeper_tls::Error> {
         let (files, settings) = (settings.files(), settings.clone());
-        let read = move || crate::tls::client(&settings);
+        let read = move || tls_config(&settings);
         Ok(Tls(Arc::new(Renewed::new("TLS with ZooKeeper", files, read)?)))
     }
 
@@ -81,6 +93,12 @@ impl Tls {
     pub fn begin(&self, socket: TcpStream, server: &str) -> io::Result<Stream> {
         Stream::secure(socket, host(server), self.current()).map_err(|error| explained(without_tls(error)))
     }
+}
+
+/// A client's side, by the settings that ZooKeeper's clients have.
+#[doc(hidden)]
+pub fn tls_config(settings: &TlsSettings) -> std::result::Result<Arc<ClientConfig>, streamkeeper_tls::Error> {
+    streamkeeper_tls::client(OF_CLIENTS, settings)
 }
 
 /// The host of `host:port`, without brackets.

@@ -2,6 +2,7 @@
 
 /// Whether `path` names a znode: absolute, no empty, `.` or `..` component, no trailing slash, no control characters and none of the
 /// code points that Java's UTF-16 keeps for surrogates (so none beyond U+FFFF), private use or specials.
+#[inline]
 pub fn is_valid(path: &str) -> bool {
     let Some(rest) = path.strip_prefix('/') else { return false };
     if rest.is_empty() {
@@ -10,6 +11,7 @@ pub fn is_valid(path: &str) -> bool {
     rest.split('/').all(|name| !matches!(name, "" | "." | "..")) && rest.chars().all(is_valid_char)
 }
 
+#[inline]
 fn is_valid_char(c: char) -> bool {
     match u32::from(c) {
         c @ ..=0x7e => c > 0x1f,
@@ -18,6 +20,7 @@ fn is_valid_char(c: char) -> bool {
 }
 
 /// The path up to its last slash (empty for children of the root) and the name behind it.
+#[inline]
 pub fn split(path: &str) -> Option<(&str, &str)> {
     path.rsplit_once('/')
 }

@@ -329,6 +329,7 @@ impl<'a> Request<'a> {
     }
 
     /// The request's type. Watches are always set by `setWatches2`.
+    #[inline]
     pub fn op(&self) -> i32 {
         match self {
             Request::Create(create) => create.op,

@@ -165,7 +165,8 @@ impl Wire {
     }
 
     /// The socket of a connection without TLS, once all that has come is taken.
-    pub(crate) fn into_stream(self) -> TcpStream {
+    #[doc(hidden)]
+    pub fn into_stream(self) -> TcpStream {
         self.stream
     }
 

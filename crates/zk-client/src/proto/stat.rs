@@ -33,6 +33,7 @@ impl Stat {
     pub const ENCODED_BYTES: usize = 68;
 
     /// Reads a stat.
+    #[inline]
     pub fn read(reader: &mut Reader) -> Result<Stat> {
         Ok(Stat {
             czxid: reader.long()?,
@@ -50,6 +51,7 @@ impl Stat {
     }
 
     /// Writes a stat.
+    #[inline]
     pub fn write(&self, out: &mut Vec<u8>) {
         out.long(self.czxid);
         out.long(self.mzxid);
@@ -95,6 +97,7 @@ impl StatPersisted {
     pub const ENCODED_BYTES: usize = 60;
 
     /// Reads a stat.
+    #[inline]
     pub fn read(reader: &mut Reader) -> Result<Self> {
         Ok(StatPersisted {
             czxid: reader.long()?,
@@ -110,6 +113,7 @@ impl StatPersisted {
     }
 
     /// Writes a stat.
+    #[inline]
     pub fn write(&self, out: &mut Vec<u8>) {
         out.long(self.czxid);
         out.long(self.mzxid);

@@ -282,7 +282,8 @@ fn quoted(text: &str) -> String {
 }
 
 /// Compares in a time that does not tell where the first difference is.
-pub(crate) fn equal(left: &[u8], right: &[u8]) -> bool {
+#[doc(hidden)]
+pub fn equal(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len() && left.iter().zip(right).fold(0, |bits, (l, r)| bits | (l ^ r)) == 0
 }
 

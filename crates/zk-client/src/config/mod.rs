@@ -1,0 +1,32 @@
+//! ZooKeeper client settings, and the parsers that they share with the server's `zoo.cfg`.
+//!
+//! - [`ClientSettings`]: TLS and SASL settings, under the keys of Apache ZooKeeper's client
+//! - [`properties`], [`jaas`]: the syntax of Java properties files and JAAS login configurations
+//! - `settings`: untyped values with their origin; `security`: key stores and SASL credentials from them
+//!
+//! The hidden items are public only for the server, which reads its own keys with them.
+
+mod client;
+mod error;
+pub mod jaas;
+pub mod properties;
+#[doc(hidden)]
+pub mod security;
+#[doc(hidden)]
+pub mod settings;
+
+use std::path::Path;
+
+pub use streamkeeper_tls::{Secret, Settings as TlsSettings};
+
+pub use self::client::ClientSettings;
+pub use self::error::{ConfigError, Result, Warning, WrongValue};
+pub use self::settings::Origin;
+
+/// Reads a configuration file as UTF-8. `what` names the file in the error.
+#[doc(hidden)]
+pub fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>> {
+    let bytes =
+        std::fs::read(path).map_err(|source| ConfigError::Read { what, path: path.to_owned(), source })?;
+    Ok(streamkeeper_text::to_utf8(bytes))
+}
