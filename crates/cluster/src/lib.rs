@@ -15,6 +15,7 @@
 //! - [`console`]: what clients without a command line ask for; `trends`: the last hours in numbers
 //! - `placement`: who runs which slot; `aside`: planning that cannot take its process along; `sealed`: passwords in SQL
 //! - `rpc`: orders, reports, heartbeats; `key`: by what processes know one another; `misfit`: what is said where settings of TLS differ
+//! - `peer`: HTTP requests between JobManagers
 //! - [`tables`]: where the rows of materialized tables are, and how they are asked for
 //! - [`network`]: the exchange of batches, watermarks and barriers
 
@@ -35,6 +36,7 @@ mod lock;
 pub mod logs;
 mod misfit;
 pub mod network;
+mod peer;
 mod placement;
 mod planner;
 mod process;

@@ -43,7 +43,7 @@ use self::state::{Alert, Change, Chosen, Message, Person, Phase, Silence};
 use crate::error::Result;
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
-use crate::rest::tls::RestTls;
+use crate::peer::tls::RestTls;
 use crate::time::now_ms;
 
 /// What a JobManager needs to know for its alerts.

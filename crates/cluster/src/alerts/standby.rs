@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::rest::peer::says_that_it_leads;
-use crate::rest::tls::RestTls;
+use crate::peer::says_that_it_leads;
+use crate::peer::tls::RestTls;
 
 /// How long a leader may take to say that it leads.
 const PATIENCE: Duration = Duration::from_secs(2);

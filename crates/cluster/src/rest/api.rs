@@ -18,8 +18,6 @@ use tokio::time::timeout;
 use super::gateway::sessions::Sessions;
 use super::options::RestOptions;
 use super::pages;
-use super::peer::{self, Way};
-use super::proof::Proofs;
 pub(super) use super::reply::{JSON, Reply, RestError};
 use super::requests::{self, Client};
 use crate::access::Role;
@@ -29,6 +27,8 @@ use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 use crate::jobmanager::view::{JobView, ProcessStatus};
 use crate::lock::lock;
+use crate::peer::forward_signature::Proofs;
+use crate::peer::{self, Way};
 use crate::process::ProcessMeter;
 use crate::trends::Trends;
 

@@ -12,9 +12,9 @@ use streamkeeper_coordination::election::CandidateInfo;
 use streamkeeper_zookeeper::{State, block_on};
 
 use super::api::{Api, Call, Reply, RestError, unresolved};
-use super::peer::Way;
 use crate::job_id::JobId;
 use crate::journal::{ClusterEvent, MAX_EVENTS, Query, merge};
+use crate::peer::Way;
 
 /// Where they are.
 pub(super) const PATH: &str = "/v1/streamkeeper/events";

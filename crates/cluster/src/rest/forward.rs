@@ -12,11 +12,11 @@ use axum::response::{IntoResponse, Response};
 
 use super::api::{Api, RestError};
 use super::gateway::sessions::mark;
-use super::peer;
-use super::proof::{FORWARDED_BY, FORWARDED_FOR};
 use super::requests;
 use super::{events, gateway, own, page, pages, prometheus};
 use crate::access::User;
+use crate::peer;
+use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
 /// Paths that every JobManager answers for itself.
 const LOCAL: [&str; 6] =

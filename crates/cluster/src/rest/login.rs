@@ -15,11 +15,11 @@ use base64::engine::general_purpose::STANDARD;
 use streamkeeper_net::http::ClientCertificate;
 
 use super::api::{Api, RestError};
-use super::proof::{FORWARDED_BY, FORWARDED_FOR};
 use super::requests;
 use super::routes::{self, Needs};
 use crate::access::audit::Entry;
 use crate::access::{Access, Refusal, Role, User};
+use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 use crate::time::now_ms;
 
 /// Lets those in who may.

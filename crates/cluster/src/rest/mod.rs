@@ -4,8 +4,8 @@
 //! on threads that may block, a few at a time, beside one thread for all sockets. Invariant: whatever comes, the answer is JSON (but
 //! for the page and Prometheus), and an error is `{"errors": ["…"]}` with the status that Flink gives.
 //!
-//! - `login`: who may ask for what; `forward`: from a standby to the leader; `peer`: how one asks another, and `proof`: is known by it; `pages`: web pages that may not ask
-//! - `api`: a request; `reply`: an answer and an error; `options`, `tls`: how it is served; `routes`: which path is whose
+//! - `login`: who may ask for what; `forward`: from a standby to the leader; `pages`: web pages that may not ask
+//! - `api`: a request; `reply`: an answer and an error; `options`: how it is served; `routes`: which path is whose
 //! - `cluster`, `configuration`, `task_managers`, `jobs`, `about`, `vertices`, `checkpoints`, `savepoints`, `rescaling`, `metrics`, `logs`: the answers, by topic, with
 //!   `statistics` (pure); `own`, `upgrade`, `documents`, `zookeeper`: ours, described by `openapi.json`
 //! - `alerts`: what is wrong, what is watched and who is told; `job_list`: jobs, those that need somebody first
@@ -36,9 +36,7 @@ mod options;
 mod own;
 mod page;
 mod pages;
-pub(crate) mod peer;
 mod prometheus;
-mod proof;
 mod reply;
 mod requests;
 mod rerun;
@@ -51,7 +49,6 @@ mod scripts;
 mod statistics;
 mod task_managers;
 mod throwable;
-pub(crate) mod tls;
 mod trend;
 mod upgrade;
 mod vertices;
@@ -68,12 +65,13 @@ use tokio::sync::oneshot;
 
 use self::api::{Api, MAX_WORKING};
 pub use self::options::{GatewayLimits, KeeperMetrics, RestOptions};
-pub use self::tls::{RestTls, names};
 use crate::access::Access;
 use crate::access::audit::Audit;
 use crate::error::{Error, Result};
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
+use crate::peer;
+pub use crate::peer::tls::{RestTls, names};
 use crate::process::ProcessMeter;
 use crate::time::Now;
 use crate::trends;

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::tls::RestTls;
 use crate::access::Access;
 use crate::access::audit::AuditOptions;
 use crate::alerts::Alerts;
 use crate::console::Console;
 use crate::logs::LogFiles;
+use crate::peer::tls::RestTls;
 
 /// What a keeper counts, in Prometheus' text format. It is read when somebody asks.
 #[derive(Clone)]

@@ -10,10 +10,10 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, Uri, header};
 
 use super::api::{Call, Reply, RestError};
-use super::proof::{FORWARDED_BY, FORWARDED_FOR};
 use crate::access::{Role, User};
 use crate::job_id::JobId;
 use crate::journal::{Kind, Note};
+use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
 /// More of what a client says of itself is not kept, in characters.
 pub(super) const MAX_AGENT: usize = 100;
@@ -42,7 +42,7 @@ impl<S: Sync> FromRequestParts<S> for Client {
     }
 }
 
-/// Where somebody asks from, for another JobManager or for the journal. What stands there of others is true (`proof`).
+/// Where somebody asks from, for another JobManager or for the journal. What stands there of others is true (`forward_signature`).
 pub(super) fn of(parts: &Parts) -> String {
     let text = |name: &HeaderName| parts.headers.get(name).and_then(|value| value.to_str().ok());
     if parts.headers.contains_key(FORWARDED_BY)

@@ -15,10 +15,11 @@ use axum::routing::MethodFilter;
 use super::api::{Act, Api, MAX_BODY_BYTES, RestError, serve};
 use super::{
     about, alerts, checkpoints, cluster, configuration, documents, events, flame_graph, forward, gateway,
-    health, job_list, jobs, login, logs, metrics, own, page, pages, peer, prometheus, proof, rerun,
-    rescaling, restorable, results, savepoints, scripts, task_managers, trend, upgrade, vertices, zookeeper,
+    health, job_list, jobs, login, logs, metrics, own, page, pages, prometheus, rerun, rescaling, restorable,
+    results, savepoints, scripts, task_managers, trend, upgrade, vertices, zookeeper,
 };
 use crate::access::Role;
+use crate::peer::{self, forward_signature};
 
 /// What whoever asks must have, where there is a login.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -242,7 +243,7 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .layer(from_fn_with_state(api.clone(), forward::to_leader))
         .layer(from_fn_with_state(api.clone(), login::judge))
         .layer(from_fn_with_state(api.clone(), pages::refuse_others))
-        .layer(from_fn_with_state(api.proofs.clone(), proof::judge))
+        .layer(from_fn_with_state(api.proofs.clone(), forward_signature::judge))
         .layer(map_response(dated))
         .with_state(api)
 }

@@ -14,10 +14,10 @@ use streamkeeper_coordination::Cluster;
 use crate::key::{ClusterKey, is_proven, prove};
 
 /// Names who has forwarded a request.
-pub(super) const FORWARDED_BY: HeaderName = HeaderName::from_static("x-streamkeeper-forwarded-by");
+pub(crate) const FORWARDED_BY: HeaderName = HeaderName::from_static("x-streamkeeper-forwarded-by");
 
 /// Names the client of a request that was forwarded.
-pub(super) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// The sum, or [`NONE`].
 const PROOF: HeaderName = HeaderName::from_static("x-streamkeeper-proof");
@@ -26,15 +26,15 @@ const PROOF: HeaderName = HeaderName::from_static("x-streamkeeper-proof");
 const NONE: HeaderValue = HeaderValue::from_static("none");
 
 /// Makes and judges proofs.
-pub(super) struct Proofs(ClusterKey);
+pub(crate) struct Proofs(ClusterKey);
 
 impl Proofs {
-    pub(super) fn new(cluster: Cluster) -> Self {
+    pub(crate) fn new(cluster: Cluster) -> Self {
         Self(ClusterKey::new(cluster))
     }
 
     /// Adds the proof to a request of this JobManager.
-    pub(super) async fn sign(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
+    pub(crate) async fn sign(&self, method: &Method, uri: &Uri, headers: &mut HeaderMap) {
         let proof = self.0.get().await.and_then(|key| prove(&key, &said(method, uri, headers)).parse().ok());
         headers.insert(PROOF, proof.unwrap_or(NONE));
     }
@@ -64,7 +64,7 @@ fn said(method: &Method, uri: &Uri, headers: &HeaderMap) -> Vec<u8> {
 }
 
 /// Lets nobody speak as a JobManager who is none.
-pub(super) async fn judge(State(proofs): State<Arc<Proofs>>, request: Request, next: Next) -> Response {
+pub(crate) async fn judge(State(proofs): State<Arc<Proofs>>, request: Request, next: Next) -> Response {
     let (mut parts, body) = request.into_parts();
     proofs.judge(&parts.method, &parts.uri, &mut parts.headers).await;
     next.run(Request::from_parts(parts, body)).await

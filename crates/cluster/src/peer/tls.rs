@@ -29,7 +29,7 @@ impl RestTls {
             .map_err(Error::RestTls)
     }
 
-    pub(super) fn secured(&self) -> Secured {
+    pub(crate) fn secured(&self) -> Secured {
         let sides = self.0.clone();
         Secured { config: Arc::new(move || sides.current().1), takes_plain: false }
     }
@@ -39,7 +39,7 @@ impl RestTls {
         self.0.current().1
     }
 
-    pub(super) fn client(&self) -> Arc<ClientConfig> {
+    pub(crate) fn client(&self) -> Arc<ClientConfig> {
         self.0.current().0
     }
 }

@@ -1,4 +1,11 @@
-//! How a JobManager asks another one.
+//! HTTP requests from one JobManager to another. The REST API forwards requests with them, and alerts check
+//! whether the leader is alive.
+//!
+//! - [`forward_signature`]: authenticates forwarded requests with the cluster's key
+//! - [`tls`]: the REST API's TLS configuration, as a server and as a client
+
+pub(crate) mod forward_signature;
+pub(crate) mod tls;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +19,14 @@ use serde_json::Value;
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use tokio::time::timeout;
 
-use super::proof::{FORWARDED_BY, Proofs};
-use super::tls::RestTls;
+use self::forward_signature::{FORWARDED_BY, Proofs};
+use self::tls::RestTls;
 
 /// Where each says that it lives, and whether it leads.
-pub(super) const LIVENESS: &str = "/healthz";
+pub(crate) const LIVENESS: &str = "/healthz";
 
 /// Where it says that it is of use.
-pub(super) const READINESS: &str = "/readyz";
+pub(crate) const READINESS: &str = "/readyz";
 
 /// How long it may take to reach another one.
 const CONNECT: Duration = Duration::from_secs(2);
@@ -36,7 +43,7 @@ pub(crate) async fn says_that_it_leads(address: &str, tls: Option<RestTls>) -> O
 
 /// How this JobManager asks others.
 #[derive(Clone)]
-pub(super) struct Way {
+pub(crate) struct Way {
     me: String,
     tls: Option<RestTls>,
     /// That of whoever wants to know.
@@ -46,7 +53,7 @@ pub(super) struct Way {
 }
 
 impl Way {
-    pub(super) fn new(
+    pub(crate) fn new(
         me: &str,
         tls: Option<RestTls>,
         login: Option<HeaderValue>,
@@ -56,7 +63,7 @@ impl Way {
     }
 
     /// What another JobManager answers to a GET, at most so many bytes.
-    pub(super) async fn ask(&self, address: &str, path: &str, max_bytes: usize) -> Result<Bytes, String> {
+    pub(crate) async fn ask(&self, address: &str, path: &str, max_bytes: usize) -> Result<Bytes, String> {
         let mut request = Request::get(path).body(Body::empty()).map_err(|e| e.to_string())?;
         if let Some(login) = &self.login {
             request.headers_mut().insert(header::AUTHORIZATION, login.clone());
@@ -69,7 +76,7 @@ impl Way {
     }
 
     /// Sends a request of this JobManager to another one; gives how its answer begins.
-    pub(super) async fn send(&self, mut request: Request, address: &str) -> Result<Response, String> {
+    pub(crate) async fn send(&self, mut request: Request, address: &str) -> Result<Response, String> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let url = format!("{scheme}://{address}{path}");
