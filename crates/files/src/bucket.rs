@@ -13,7 +13,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3Conditio
 use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpRequestBody};
 use object_store::path::Path as Key;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
-use streamkeeper_net::blocking::begin;
+pub(crate) use streamkeeper_net::blocking::begin;
 
 use crate::credentials::{self, Source};
 use crate::logins;
@@ -33,6 +33,9 @@ const RETRIES: RetryConfig = RetryConfig {
     max_retries: 5,
     retry_timeout: Duration::from_secs(60),
 };
+
+/// The client for one bucket.
+pub(crate) type Bucket = AmazonS3;
 
 static BUCKETS: Mutex<BTreeMap<String, Arc<AmazonS3>>> = Mutex::new(BTreeMap::new());
 

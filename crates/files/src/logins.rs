@@ -45,6 +45,7 @@ pub fn hidden(text: &str) -> String {
 }
 
 /// The settings of the login that stands before a bucket's name, if one does, and that name.
+#[cfg(feature = "s3")]
 pub(crate) fn of(bucket: &str) -> (Option<Own>, &str) {
     let known = bucket.split_once('@').and_then(|(login, bucket)| {
         logins().iter().find(|(name, _)| name == login).map(|(_, settings)| (Some(settings.clone()), bucket))

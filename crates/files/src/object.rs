@@ -7,12 +7,10 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
-use object_store::aws::AmazonS3;
 use object_store::path::Path as Key;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
-use streamkeeper_net::blocking::begin;
 
-use crate::bucket::{bucket, received, wait};
+use crate::bucket::{Bucket, begin, bucket, received, wait};
 use crate::disk::About;
 use crate::path::is_remote;
 
@@ -45,7 +43,7 @@ pub enum Parts {
     /// One of this machine.
     Local(File),
     /// An object, and the version that was there when it was opened.
-    Remote(Arc<AmazonS3>, Key, Option<String>),
+    Remote(Arc<Bucket>, Key, Option<String>),
 }
 
 impl Parts {
@@ -85,7 +83,7 @@ impl Parts {
 
 /// Asks for a range of an object, as long as it is of this version.
 fn ask(
-    store: &Arc<AmazonS3>,
+    store: &Arc<Bucket>,
     key: &Key,
     version: &Option<String>,
     range: std::ops::Range<u64>,
@@ -98,7 +96,7 @@ fn ask(
 
 /// An object, which is read in ranges: the next one is on its way while one is used.
 struct Object {
-    store: Arc<AmazonS3>,
+    store: Arc<Bucket>,
     key: Key,
     length: u64,
     /// Tells it from another one that takes its place meanwhile.

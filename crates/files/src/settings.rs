@@ -131,6 +131,7 @@ pub fn configure<'a>(entries: impl IntoIterator<Item = (&'a String, &'a String)>
     }
 }
 
+#[cfg(feature = "s3")]
 pub(crate) fn current() -> Arc<Settings> {
     CURRENT.read().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
 }
@@ -143,7 +144,10 @@ impl Settings {
         });
         Self(of_s3.filter(|(_, value)| !value.is_empty()).collect())
     }
+}
 
+#[cfg(feature = "s3")]
+impl Settings {
     /// The same with some that count first for a bucket. Who has a key is nobody else besides.
     pub(crate) fn with(&self, bucket: &str, own: BTreeMap<String, String>) -> Self {
         let mut all = self.0.clone();
@@ -190,7 +194,7 @@ impl Settings {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "s3"))]
 pub(crate) mod tests {
     use super::*;
 

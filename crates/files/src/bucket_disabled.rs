@@ -1,0 +1,68 @@
+//! Replaces `bucket` in a build without the `s3` feature: every request to S3 fails, and names the feature.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::{Arc, mpsc};
+
+use object_store::ObjectStore;
+use object_store::path::Path as Key;
+
+use crate::path::parse;
+
+/// The client for one bucket. None is ever created in this build.
+pub(crate) type Bucket = dyn ObjectStore;
+
+fn unsupported() -> io::Error {
+    let message = "this program was built without S3 support; enable the Cargo feature `s3` of streamkeeper";
+    io::Error::new(ErrorKind::Unsupported, message)
+}
+
+/// The store that holds a remote path, and the path's key in it.
+///
+/// # Errors
+/// Always, because this build has no S3 support.
+pub fn store(path: &Path) -> io::Result<(Arc<dyn ObjectStore>, Key)> {
+    bucket(path)
+}
+
+/// The message of an object store's error: that of the I/O error that caused it, if there is one.
+pub fn explain(error: &object_store::Error) -> String {
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.find(|cause| cause.is::<io::Error>()).map_or_else(|| error.to_string(), ToString::to_string)
+}
+
+pub(crate) fn bucket(path: &Path) -> io::Result<(Arc<Bucket>, Key)> {
+    parse(path)?;
+    Err(unsupported())
+}
+
+/// There are no cached clients to drop.
+pub(crate) fn forget() {}
+
+pub(crate) fn begin<T>(_request: impl Future<Output = T>) -> io::Result<mpsc::Receiver<T>> {
+    Err(unsupported())
+}
+
+pub(crate) fn received<T>(_begun: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
+    Err(unsupported())
+}
+
+pub(crate) fn wait<T>(request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+    received(&begin(request)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_s3_path_is_an_error_that_names_the_feature() {
+        let path = Path::new("s3://bucket/key");
+        for error in [store(path).err(), crate::disk::read(path).err(), crate::object::open(path).err()] {
+            let error = error.expect("an error");
+            assert_eq!(error.kind(), ErrorKind::Unsupported);
+            assert!(error.to_string().contains("feature `s3`"), "{error}");
+        }
+    }
+}
