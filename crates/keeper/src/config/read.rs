@@ -112,7 +112,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
             None => s.warn(&setting, "no such key is known; it has no effect"),
         }
     }
-    Ok((config, settings.warnings))
+    Ok((config, std::mem::take(&mut settings.warnings)))
 }
 
 /// Adds the servers' lines of a dynamic configuration file: their version.
