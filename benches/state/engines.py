@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-NEXMARK = Path(__file__).parents[2] / "crates/streamkeeper/src/nexmark"
+NEXMARK = Path(__file__).parents[2] / "crates/bench/src/nexmark"
 PACKAGES = ["lang", "util", "net", "io", "nio", "time", "util.concurrent", "util.concurrent.atomic"]
 
 

@@ -2,7 +2,7 @@
 //!
 //! This crate is the binary and the facade: [`prelude`] gathers what a program that embeds the engine needs.
 //!
-//! Its features, all on by default, are `connectors`, `sql`, `cluster` and `cli`, the binary; streams need none of them.
+//! Its features, all on by default, are `s3`, `connectors`, `sql`, `cluster` and `cli`, the binary; streams need none of them.
 //!
 //! Streams and SQL are parts of one job:
 //!
@@ -102,28 +102,9 @@ pub use streamkeeper_datastream as datastream;
 #[doc = include_str!("../../../docs/datastream.md")]
 struct Manual;
 
-pub mod application;
 #[cfg(feature = "cluster")]
-mod doors;
-#[cfg(feature = "cluster")]
-mod host_keeper;
-#[cfg(feature = "cluster")]
-pub mod hosts;
-pub mod interrupt;
-#[cfg(feature = "cluster")]
-pub mod live_config;
-#[cfg(feature = "cluster")]
-pub mod logging;
-#[cfg(feature = "cluster")]
-mod own_znodes;
-#[cfg(feature = "cluster")]
-pub mod roles;
-#[cfg(feature = "cluster")]
-mod secret_key;
-pub mod signals;
-
-#[cfg(feature = "cluster")]
-pub use secret_key::NO_SECRET_KEY;
+pub use streamkeeper_node::{NO_SECRET_KEY, hosts, live_config, logging, roles};
+pub use streamkeeper_node::{application, interrupt, signals};
 
 /// What a program that writes jobs needs: the typed DataStream API, its connectors, a SQL session, and the runtime that runs them.
 ///

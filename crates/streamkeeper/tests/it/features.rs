@@ -22,7 +22,23 @@ fn built(features: &str) -> Vec<String> {
 
 #[test]
 fn streams_need_neither_sql_nor_connectors_nor_the_keeper() {
-    assert_eq!(built(""), ["arrow", "dataflow", "datastream", "files", "net", "text"]);
+    assert_eq!(built(""), ["arrow", "dataflow", "datastream", "files", "node", "text"]);
     let cluster = built("cluster");
     assert!(cluster.iter().any(|name| name == "keeper") && !cluster.iter().any(|name| name == "sql"));
+}
+
+#[test]
+fn every_feature_includes_s3() {
+    for feature in ["s3", "connectors", "sql", "cluster", "cli"] {
+        assert!(built(feature).iter().any(|name| name == "net"), "{feature}");
+    }
+}
+
+#[test]
+fn sql_does_not_build_the_keeper() {
+    let sql = built("sql");
+    assert!(
+        sql.iter().any(|name| name == "zk-client") && !sql.iter().any(|name| name == "keeper"),
+        "{sql:?}"
+    );
 }

@@ -10,6 +10,7 @@ mod features;
 mod files;
 mod find;
 mod gc;
+mod help;
 mod iceberg;
 mod live_config;
 mod manual;

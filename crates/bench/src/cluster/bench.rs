@@ -1,0 +1,308 @@
+//! The cluster under test, and loads that are put on it.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use streamkeeper_cli::Failure;
+
+use super::jobs::{self, Sink};
+use super::measure::{self, Figure, Window};
+use super::processes::Processes;
+use super::report::{Level, Maximum, Stage};
+use super::requests::Target;
+use super::rest::Rest;
+use super::run::Run;
+use super::schedule::{Arrival, Arrivals, Schedule, sample_every};
+use super::sink::{Following, Seen, now_us};
+
+/// How long a job may take until its first row is at the sink.
+const FIRST_ROW_WITHIN: Duration = Duration::from_secs(30);
+
+/// How long rows and answers are waited for after the measured time.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+
+/// How long files may take to be committed when a job has as many rows as it takes: its barriers wait behind them.
+const COMMIT_WITHIN: Duration = Duration::from_secs(30);
+
+/// How many rows a second are to be sampled.
+const SAMPLES_PER_S: f64 = 1000.0;
+
+/// One row of so many is sampled where it is not known how many there will be. A prime: all subtasks have their share.
+const EVERY_OF_MANY: u64 = 1009;
+
+/// How a run is designed.
+#[derive(Debug, Clone)]
+pub(super) struct Design {
+    pub(super) warm_up: Duration,
+    pub(super) measured: Duration,
+    /// Of the maximum, percent.
+    pub(super) shares: Vec<f64>,
+    /// Watched before the end, after the last fault is over, seconds.
+    pub(super) margin_s: f64,
+    /// Rows a second of the job whose output is checked.
+    pub(super) check_per_s: u64,
+    pub(super) parallelism: u16,
+    /// Keys of the user's, for processes and jobs.
+    pub(super) keys: Vec<String>,
+}
+
+/// What is measured, and by what.
+pub(super) struct Bench {
+    pub(super) run: Run,
+    pub(super) design: Design,
+    pub(super) rest: Rest,
+    /// Unless the cluster is somebody else's.
+    pub(super) processes: Option<Processes>,
+    pub(super) seen: Seen,
+    /// Scripts and output.
+    pub(super) directory: PathBuf,
+    pub(super) not_measured: Vec<String>,
+    /// Jobs that run.
+    pub(super) jobs: Vec<String>,
+}
+
+/// On a cluster of somebody else's no job is left either.
+impl Drop for Bench {
+    fn drop(&mut self) {
+        if self.processes.is_some() {
+            return;
+        }
+        for job in &self.jobs {
+            // It may have ended, or nobody may be there to be told.
+            let _ = self.rest.cancel(job);
+            let until = Instant::now() + PATIENCE;
+            while Instant::now() < until && self.rest.state(job).is_ok_and(|(state, _)| !is_over(&state)) {
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        }
+    }
+}
+
+/// Whether a job in this state does nothing more.
+pub(super) fn is_over(state: &str) -> bool {
+    matches!(state, "CANCELED" | "FAILED" | "FINISHED")
+}
+
+/// A load that runs.
+pub(super) struct Load {
+    name: String,
+    pub(super) job: String,
+    per_s: Option<u64>,
+    /// One row of so many is sampled.
+    pub(super) every: u64,
+    _following: Option<Following>,
+}
+
+impl Bench {
+    fn prints(&self) -> bool {
+        self.processes.is_some()
+    }
+
+    /// Fails if a process that should be there has ended.
+    pub(super) fn check(&mut self) -> Result<(), Failure> {
+        self.run.check()?;
+        match self.processes.as_mut().and_then(Processes::died) {
+            Some(died) => Err(Failure::job(died)),
+            None => Ok(()),
+        }
+    }
+
+    /// CPU time of the cluster up to now, seconds.
+    pub(super) fn cpu_s(&self) -> Option<f64> {
+        self.processes.as_ref().map(Processes::cpu_s)
+    }
+
+    pub(super) fn script(&self, name: &str, text: &str) -> Result<PathBuf, Failure> {
+        let path = self.directory.join(format!("{name}.sql"));
+        std::fs::write(&path, text).map_err(|e| Failure::job(format!("{}: {e}", path.display())))?;
+        Ok(path)
+    }
+
+    /// Submits a script; the job's id.
+    pub(super) fn submit(&mut self, name: &str, text: &str) -> Result<String, Failure> {
+        let script = self.script(name, text)?;
+        let Design { parallelism, keys, .. } = &self.design;
+        let job = self.rest.submit(&script, *parallelism, keys, &self.directory).map_err(Failure::job)?;
+        self.jobs.push(job.clone());
+        Ok(job)
+    }
+
+    /// Submits a load and waits until its first row is at the sink.
+    pub(super) fn begin(&mut self, name: &str, per_s: Option<u64>) -> Result<Load, Failure> {
+        let subtasks = u64::from(self.design.parallelism);
+        let every = per_s.map_or(EVERY_OF_MANY, |per_s| sample_every(per_s as f64, SAMPLES_PER_S, subtasks));
+        self.seen.expect(name);
+        let output = self.directory.join(name);
+        let sink = if self.prints() { Sink::Print } else { Sink::Files(&output) };
+        let following = (!self.prints()).then(|| self.seen.follow_files(name, &output));
+        let job = self.submit(name, &jobs::load(name, per_s, every, sink))?;
+        let seen = self.seen.clone();
+        let arrived =
+            self.run.until(FIRST_ROW_WITHIN, || Ok((seen.look(name, Arrivals::len) > 0).then_some(())))?;
+        self.check()?;
+        if arrived.is_none() {
+            let (state, error) = self.rest.state(&job).map_err(Failure::job)?;
+            let reason = error.map_or_else(String::new, |error| format!(", {error}"));
+            return Err(Failure::job(format!(
+                "no row of job {job} was at its sink within {} s: it is {state}{reason}. It needs {} free slots, and directories that this process and the TaskManagers have",
+                FIRST_ROW_WITHIN.as_secs(),
+                self.design.parallelism
+            )));
+        }
+        Ok(Load { name: name.to_owned(), job, per_s, every, _following: following })
+    }
+
+    /// Ends a load; what has arrived of it.
+    pub(super) fn end(&mut self, load: Load) -> Result<Arrivals, Failure> {
+        let arrivals = self.seen.take(&load.name);
+        // Nobody may lead just now.
+        self.run.until(PATIENCE * 2, || Ok(self.rest.cancel(&load.job).ok()))?;
+        let ended = self.run.until(PATIENCE * 2, || {
+            // Who leads anew may not have read it yet.
+            let state = self.rest.state(&load.job).map_or_else(|_| String::new(), |(state, _)| state);
+            Ok(is_over(&state).then_some(state))
+        })?;
+        self.jobs.retain(|job| *job != load.job);
+        match ended.as_deref() {
+            Some("CANCELED") => {}
+            Some(state) => {
+                return Err(Failure::job(format!("the job of load {} has ended as {state}", load.name)));
+            }
+            None => return Err(Failure::job(format!("job {} did not end when it was cancelled", load.job))),
+        }
+        if arrivals.left_out > 0 {
+            self.not_measured.push(format!(
+                "{} rows of load {}: no room for so many samples",
+                arrivals.left_out, load.name
+            ));
+        }
+        Ok(arrivals)
+    }
+
+    /// Measures for a while, after a warm-up; with the CPU time of it.
+    fn window(&mut self) -> Result<(Window, Option<f64>), Failure> {
+        self.run.sleep(self.design.warm_up)?;
+        let (from_ms, cpu) = (now_us() / 1000, self.cpu_s());
+        self.run.sleep(self.design.measured)?;
+        let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
+        self.check()?;
+        Ok((Window { from_ms, to_ms: now_us() / 1000 }, cpu))
+    }
+
+    /// Waits for what was due in a window.
+    pub(super) fn drain(&self, load: &Load, window: Window) -> Result<(), Failure> {
+        let Some(per_s) = load.per_s else { return Ok(()) };
+        let patience = if self.prints() { PATIENCE } else { COMMIT_WITHIN };
+        let all = self.run.until(patience, || {
+            let done = self.seen.look(&load.name, |arrivals| {
+                let schedule = Schedule::of(arrivals, per_s as f64, load.every)?;
+                schedule
+                    .due(window.from_ms, window.to_ms)
+                    .all(|(n, _)| arrivals.get(n).is_some())
+                    .then_some(())
+            });
+            Ok(done)
+        });
+        all.map(drop)
+    }
+
+    /// Waits until files hold all of a window: something that was made after it is committed, and commits are of all subtasks.
+    fn is_committed(&self, load: &Load, window: Window) -> Result<bool, Failure> {
+        let found = self.run.until(COMMIT_WITHIN, || {
+            let later = |arrivals: &Arrivals| arrivals.iter().any(|arrival| arrival.due_ms >= window.to_ms);
+            Ok(self.seen.look(&load.name, later).then_some(()))
+        })?;
+        Ok(found.is_some())
+    }
+
+    /// Rows: as many as go, and at shares of that.
+    pub(super) fn stream(&mut self) -> Result<Stage, Failure> {
+        self.run.stage("rows: as many as go");
+        let load = self.begin("rows-max", None)?;
+        let (window, cpu) = self.window()?;
+        if !self.prints() && !self.is_committed(&load, window)? {
+            return Err(Failure::job(format!(
+                "no checkpoint of the load was completed within {} s after the measured time, so its rows were not committed",
+                COMMIT_WITHIN.as_secs()
+            )));
+        }
+        let every = load.every;
+        let arrivals = self.end(load)?;
+        let per_s = self.rate(&arrivals, window, every);
+        if per_s.value < 1.0 {
+            return Err(Failure::job("no row arrived in the measured time"));
+        }
+        let per_cpu_s = cpu.filter(|cpu| *cpu > 0.0).map(|cpu| per_s.value * window.seconds() / cpu);
+        let mut levels = Vec::new();
+        for share in self.design.shares.clone() {
+            levels.push(self.stream_level(share, per_s)?);
+        }
+        Ok(Stage { maximum: Maximum { per_s, per_cpu_s, latency: None }, levels })
+    }
+
+    /// Rows that arrived in a window, a second. Files arrive a checkpoint's worth at once, so of those it counts when their rows were due.
+    fn rate(&self, arrivals: &Arrivals, window: Window, every: u64) -> Figure {
+        let by_arrival = self.prints();
+        let time = |arrival: &Arrival| if by_arrival { arrival.arrived_us / 1000 } else { arrival.due_ms };
+        measure::rate(arrivals.iter().map(time), window, every)
+    }
+
+    fn stream_level(&mut self, share_percent: f64, maximum: Figure) -> Result<Level, Failure> {
+        let per_s = ((maximum.value * share_percent / 100.0) as u64).max(1);
+        self.run.stage(&format!("rows: {share_percent} % of that, {per_s} a second"));
+        let load = self.begin(&format!("rows-{share_percent}"), Some(per_s))?;
+        let (window, cpu) = self.window()?;
+        self.drain(&load, window)?;
+        let given_up_ms = now_us() / 1000;
+        let every = load.every;
+        let arrivals = self.end(load)?;
+        let offered_per_s = per_s as f64;
+        let schedule = Schedule::of(&arrivals, offered_per_s, every)
+            .ok_or_else(|| Failure::job("no row arrived in the measured time"))?;
+        let rows = measure::rows(&arrivals, &schedule, window, given_up_ms);
+        Ok(Level {
+            share_percent,
+            offered_per_s,
+            achieved_per_s: self.rate(&arrivals, window, every),
+            latency: rows.latency,
+            samples: rows.due,
+            missing: rows.missing,
+            cpu_cores: cpu.map(|cpu| cpu / window.seconds()),
+        })
+    }
+
+    /// Requests to ZooKeeper: as many as go, and at shares of that.
+    pub(super) fn zookeeper(&mut self, servers: &str) -> Result<Stage, Failure> {
+        self.run.stage("requests to ZooKeeper: as many as go");
+        let target = Target::new(servers).map_err(Failure::job)?;
+        let (warm_up, measured) = (self.design.warm_up / 2, self.design.measured / 2);
+        let cpu = self.cpu_s();
+        let maximum = target.maximum(warm_up, measured).map_err(Failure::job)?;
+        let all = maximum.per_s.value * (warm_up + measured).as_secs_f64();
+        let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
+        let mut levels = Vec::new();
+        for share_percent in self.design.shares.clone() {
+            self.check()?;
+            let offered_per_s = (maximum.per_s.value * share_percent / 100.0).max(1.0);
+            self.run.stage(&format!(
+                "requests to ZooKeeper: {share_percent} % of that, {offered_per_s:.0} a second"
+            ));
+            let cpu = self.cpu_s();
+            let answers = target.open_loop(offered_per_s, warm_up, measured).map_err(Failure::job)?;
+            let cpu = self.cpu_s().zip(cpu).map(|(now, before)| now - before);
+            levels.push(Level {
+                share_percent,
+                offered_per_s,
+                achieved_per_s: answers.per_s,
+                latency: answers.latency,
+                samples: answers.samples,
+                missing: answers.missing,
+                cpu_cores: cpu.map(|cpu| cpu / (warm_up + measured).as_secs_f64()),
+            });
+        }
+        target.close();
+        let per_cpu_s = cpu.filter(|cpu| *cpu > 0.0).map(|cpu| all / cpu);
+        let maximum = Maximum { per_s: maximum.per_s, per_cpu_s, latency: Some(maximum.latency) };
+        Ok(Stage { maximum, levels })
+    }
+}

@@ -1,0 +1,373 @@
+//! Options of `streamkeeper bench cluster`, and what is made of them.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::Value;
+use streamkeeper_cli::Failure;
+use streamkeeper_cli::output::print;
+
+use super::bench::{Bench, Design};
+use super::compare::compare;
+use super::consistency::Replicas;
+use super::environment::{self, Ticks};
+use super::jobs::KEYS;
+use super::plan::{self, Planned};
+use super::processes::{Plan, Processes};
+use super::report::{MAX_BYTES, Report, Settings, VERSION};
+use super::rest::Rest;
+use super::run::Run;
+use super::sections::sections;
+use super::sink::Seen;
+use super::{ensemble, html, text};
+
+/// How long a cluster may take until all its processes are there.
+const UP_WITHIN: Duration = Duration::from_secs(30);
+
+/// How long a cluster is watched where nothing fails, seconds.
+const WATCHED_S: u64 = 30;
+
+const PLAN_QUICK: &str = include_str!("plan-quick.txt");
+
+/// What `streamkeeper bench cluster` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = concat!("\
+A cluster of this program's processes (keeper, JobManagers, TaskManagers) is started on free ports, measured, and ended again:
+  requests to ZooKeeper, and rows through a job with keyed state: as many as go, then latencies at shares of that
+  availability while the fault plan happens, and whether the committed output equals that of an undisturbed run
+Into the output directory go report.txt, report.json and report.html; the next run is compared with report.json. A run takes less than
+five minutes, with --quick about one.
+
+A fault plan is a text of lines `SECOND FAULT [SECONDS]`: when, what, and after how long the process is started again (3 s). Faults are
+leader-kill, worker-kill and zookeeper-restart, each by SIGKILL. The built-in plan:
+", include_str!("plan.txt"), "
+With -m a cluster that runs is measured, without faults. It needs as many free slots as twice the parallelism, and the output directory
+must be one that its TaskManagers have: rows end in exactly-once files there.
+
+Exit codes: 0 measured, 1 it could not be measured or the output was wrong, 2 it was asked wrongly."))]
+pub(crate) struct ClusterBenchArgs {
+    /// Where the report goes, and, while it runs, what the cluster keeps. Not on a tmpfs, where an fsync does nothing.
+    #[arg(short, long, value_name = "DIR", default_value = "target/bench-cluster")]
+    output: PathBuf,
+    /// A smaller round: shorter cases, fewer of them, and a short fault plan.
+    #[arg(long)]
+    quick: bool,
+    /// File with a fault plan.
+    #[arg(long, value_name = "FILE")]
+    plan: Option<PathBuf>,
+    /// Let nothing fail.
+    #[arg(long, conflicts_with = "plan")]
+    no_faults: bool,
+    /// Measure the cluster whose REST API is here, instead of one of its own.
+    #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
+    jobmanager: Option<String>,
+    /// How many JobManagers are started.
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=8))]
+    job_managers: u16,
+    /// How many TaskManagers are started.
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=8))]
+    task_managers: u16,
+    /// Subtasks per task.
+    #[arg(short, long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
+    parallelism: u16,
+    /// Set a key, of the processes that are started and of the jobs; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Print the report as JSON.
+    #[arg(long)]
+    json: bool,
+    /// Leave the directory of the cluster, with its logs.
+    #[arg(long)]
+    keep: bool,
+}
+
+/// Measures a cluster.
+pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
+    let faults = planned(args)?;
+    for pair in &args.set {
+        if !pair.contains('=') {
+            return Err(Failure::usage(format!("--set {pair}: write --set KEY=VALUE")));
+        }
+    }
+    let design = design(args);
+    let seconds = if faults.is_empty() {
+        if args.quick { WATCHED_S / 3 } else { WATCHED_S }
+    } else {
+        plan::duration_s(&faults, design.margin_s)
+    };
+    let wrong = |e: std::io::Error| Failure::usage(format!("--output {}: {e}", args.output.display()));
+    std::fs::create_dir_all(&args.output).map_err(wrong)?;
+    let output = args.output.canonicalize().map_err(wrong)?;
+    let run = Run::begin(estimate_s(&design, seconds))?;
+    // Declared before the processes: they are ended first.
+    let work = tempfile::Builder::new().prefix("cluster-").tempdir_in(&output).map_err(wrong)?;
+    let report = measured(args, &faults, design, seconds, run, work.path());
+    if args.keep {
+        eprintln!("The cluster's files and logs are in {}", work.keep().display());
+    } else {
+        work.close().map_err(|e| Failure::job(format!("the cluster's directory cannot be deleted: {e}")))?;
+    }
+    let mut report = report?;
+    // The cluster's own directory has another name in each run.
+    report.environment.directory = output.display().to_string();
+    if args.jobmanager.is_none() {
+        eprintln!("The cluster's processes are ended{}.", if args.keep { "" } else { ", its files deleted" });
+    }
+    tell(args, &report, &output)
+}
+
+/// The faults that are asked for.
+fn planned(args: &ClusterBenchArgs) -> Result<Vec<Planned>, Failure> {
+    if args.jobmanager.is_some() {
+        if args.plan.is_some() {
+            return Err(Failure::usage(
+                "--plan kills processes, and those of a cluster that somebody else started are not killed: leave out -m, and a cluster is started for it",
+            ));
+        }
+        return Ok(Vec::new());
+    }
+    if args.no_faults {
+        return Ok(Vec::new());
+    }
+    let Some(path) = &args.plan else {
+        let built_in = if args.quick { PLAN_QUICK } else { plan::BUILT_IN };
+        return plan::parse(built_in)
+            .map_err(|reason| Failure::usage(format!("the built-in plan, {reason}")));
+    };
+    let wrong = |reason: String| Failure::usage(format!("--plan {}: {reason}", path.display()));
+    let text = streamkeeper_text::read_file(path, plan::MAX_BYTES).map_err(|e| wrong(e.to_string()))?;
+    plan::parse(&text).map_err(wrong)
+}
+
+fn design(args: &ClusterBenchArgs) -> Design {
+    let (warm_up, measured, shares, margin_s) = if args.quick {
+        (1, 3, vec![25.0, 50.0, 75.0], 6.0)
+    } else {
+        (2, 8, vec![10.0, 25.0, 50.0, 75.0, 90.0], 15.0)
+    };
+    Design {
+        warm_up: Duration::from_secs(warm_up),
+        measured: Duration::from_secs(measured),
+        shares,
+        margin_s,
+        check_per_s: 2000,
+        parallelism: args.parallelism,
+        keys: args.set.clone(),
+    }
+}
+
+/// About how long a run takes.
+fn estimate_s(design: &Design, watched_s: u64) -> u64 {
+    let case = (design.warm_up + design.measured).as_secs_f64();
+    let cases = (design.shares.len() + 1) as f64;
+    (5.0 + cases * (case + 1.0 + case / 2.0)) as u64 + watched_s + 10
+}
+
+/// The whole run; when this returns, no process of it is left.
+fn measured(
+    args: &ClusterBenchArgs,
+    faults: &[Planned],
+    design: Design,
+    seconds: u64,
+    run: Run,
+    work: &Path,
+) -> Result<Report, Failure> {
+    let began = chrono::Utc::now().format("%Y-%m-%d %H:%M:%S UTC").to_string();
+    run.stage("the machine");
+    let mut environment =
+        environment::look(work).map_err(|e| Failure::job(format!("{}: {e}", work.display())))?;
+    let ticks = Ticks::now();
+    let (seen, shares) = (Seen::default(), design.shares.clone());
+    let (warm_up_s, measured_s) = (design.warm_up.as_secs(), design.measured.as_secs());
+    let mut bench = Bench {
+        run,
+        design,
+        rest: Rest::new(args.jobmanager.iter().cloned().collect())?,
+        processes: None,
+        seen,
+        directory: work.to_owned(),
+        not_measured: Vec::new(),
+        jobs: Vec::new(),
+    };
+    let servers = match &args.jobmanager {
+        None => Some(start(args, &mut bench)?),
+        Some(address) => quorum(&bench.rest.ask(address, "/jobmanager/config").map_err(Failure::job)?),
+    };
+    let task_managers = bench.rest.get("/taskmanagers").map_err(Failure::job)?;
+    let task_managers = task_managers.get("taskmanagers").and_then(Value::as_array).map(Vec::len);
+    let zookeeper = match &servers {
+        Some(servers) => {
+            environment.zookeeper = ensemble::version(servers).unwrap_or_else(|| "unknown".into());
+            Some(bench.zookeeper(servers)?)
+        }
+        None => {
+            bench.not_measured.push("requests to ZooKeeper: the cluster's configuration names no high-availability.zookeeper.quorum".into());
+            None
+        }
+    };
+    let stream = bench.stream()?;
+    let (faulted, rows) = bench.watch(faults, seconds, stream.maximum.per_s)?;
+    let replicas = servers.as_deref().map_or_else(
+        || Replicas::Unknown("it is not known which servers there are".into()),
+        ensemble::replicas,
+    );
+    environment.stolen_percent = Ticks::now().zip(ticks).and_then(|(now, then)| now.stolen_percent(&then));
+    let mut processes = bench.processes.as_ref().map(Processes::usage).unwrap_or_default();
+    if !processes.is_empty() {
+        processes.push(own_usage(&bench.run));
+    } else {
+        bench.not_measured.push("CPU time and memory of the cluster: its processes are not ours".into());
+    }
+    let own_s: Option<f64> = processes.iter().map(|process| process.cpu_s).sum();
+    if let (Some((now, then)), Some(own_s), true) = (Ticks::now().zip(ticks), own_s, !processes.is_empty()) {
+        environment.others_percent = now.others_percent(&then, own_s);
+    }
+    few_values(&mut bench.not_measured, &stream.levels, "rows");
+    let configuration = match &args.jobmanager {
+        Some(_) => args.set.clone(),
+        None => std::iter::once(format!("taskmanager.numberOfTaskSlots={}", slots(args)))
+            .chain(args.set.iter().cloned())
+            .collect(),
+    };
+    Ok(Report {
+        v: VERSION,
+        began,
+        wall_s: bench.run.elapsed().as_secs_f64(),
+        settings: Settings {
+            cluster: args
+                .jobmanager
+                .as_ref()
+                .map_or_else(|| "processes of its own".into(), |at| format!("the one at {at}")),
+            job_managers: args.jobmanager.is_none().then_some(usize::from(args.job_managers)),
+            task_managers,
+            parallelism: args.parallelism,
+            shares,
+            warm_up_s,
+            measured_s,
+            watched_s: seconds,
+            sink: if args.jobmanager.is_none() { "print" } else { "files" }.into(),
+            plan: faults.iter().map(|p| format!("{} {} {}", p.at_s, p.fault.name(), p.away_s)).collect(),
+            configuration,
+            job_configuration: KEYS.iter().map(|(key, value)| format!("{key}={value}")).collect(),
+        },
+        environment,
+        zookeeper,
+        stream: Some(stream),
+        faults: Some(faulted),
+        rows,
+        replicas,
+        processes,
+        not_measured: bench.not_measured.clone(),
+    })
+}
+
+/// All tasks of the two jobs that run at once fit into one TaskManager.
+fn slots(args: &ClusterBenchArgs) -> usize {
+    usize::from(args.parallelism) * 2
+}
+
+/// Starts the cluster, and waits until it is complete. Where its ZooKeeper is.
+fn start(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, Failure> {
+    bench.run.stage("starting the cluster");
+    let plan = Plan {
+        job_managers: usize::from(args.job_managers),
+        task_managers: usize::from(args.task_managers),
+        slots: slots(args),
+        keys: args.set.clone(),
+    };
+    let mut processes = Processes::new(&plan, &bench.directory, bench.seen.clone()).map_err(Failure::job)?;
+    let servers = processes.zookeeper();
+    bench.rest = Rest::new(processes.rest())?;
+    processes.start_all().map_err(Failure::job)?;
+    bench.processes = Some(processes);
+    let (run, rest, wanted) = (&bench.run, &bench.rest, usize::from(args.task_managers));
+    let died = &mut bench.processes;
+    let up = run.until(UP_WITHIN, || {
+        if let Some(died) = died.as_mut().and_then(Processes::died) {
+            return Err(Failure::job(died));
+        }
+        let all = rest.get("/taskmanagers").ok();
+        let count = all.and_then(|all| Some(all.get("taskmanagers")?.as_array()?.len()));
+        Ok((count == Some(wanted)).then_some(()))
+    })?;
+    up.map(|()| servers).ok_or_else(|| {
+        Failure::job(format!(
+            "the cluster was not complete within {} s; --keep leaves its logs",
+            UP_WITHIN.as_secs()
+        ))
+    })
+}
+
+/// The servers that a JobManager's configuration names.
+fn quorum(configuration: &Value) -> Option<String> {
+    let all = configuration.as_array()?;
+    let text = |entry: &Value, key: &str| entry.get(key).and_then(Value::as_str).map(str::to_owned);
+    let found = all
+        .iter()
+        .find(|entry| text(entry, "key").as_deref() == Some("high-availability.zookeeper.quorum"))?;
+    text(found, "value")
+}
+
+fn own_usage(run: &Run) -> super::report::Process {
+    let usage = streamkeeper_cli::resource_usage::Usage::now();
+    super::report::Process {
+        name: "bench".into(),
+        starts: 1,
+        wall_s: run.elapsed().as_secs_f64(),
+        cpu_s: Some(usage.cpu_s),
+        peak_mib: Some(usage.peak_bytes as f64 / f64::from(1 << 20)),
+    }
+}
+
+fn few_values(not_measured: &mut Vec<String>, levels: &[super::report::Level], what: &str) {
+    for level in levels.iter().filter(|level| level.latency.p999_ms.is_none()) {
+        not_measured.push(format!(
+            "p99.9 of {what} at {} %: {} values, and it takes 1000",
+            level.share_percent, level.samples
+        ));
+    }
+}
+
+/// Writes the report, and prints it.
+fn tell(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Result<(), Failure> {
+    let path = |name: &str| output.join(name);
+    let last = read_last(&path("report.json"));
+    let comparison = compare(report, last.as_ref().map(Option::as_deref).map_err(Clone::clone));
+    let sections = sections(report, &comparison);
+    let text = text::text(&sections);
+    let json = serde_json::to_string_pretty(report).map_err(Failure::job)? + "\n";
+    if json.len() as u64 > MAX_BYTES {
+        return Err(Failure::job(format!("the report has {} bytes, more than {MAX_BYTES}", json.len())));
+    }
+    if matches!(last, Ok(Some(_))) {
+        std::fs::rename(path("report.json"), path("previous.json"))
+            .map_err(|e| Failure::job(format!("{}: {e}", path("previous.json").display())))?;
+    }
+    let page = html::page(&format!("Streamkeeper cluster, {}", report.began), &sections);
+    for (name, content) in [("report.json", &json), ("report.txt", &text), ("report.html", &page)] {
+        let (hidden, path) = (path(&format!(".{name}")), path(name));
+        let write = std::fs::write(&hidden, content).and_then(|()| std::fs::rename(&hidden, &path));
+        write.map_err(|e| Failure::job(format!("{}: {e}", path.display())))?;
+    }
+    print(if args.json { &json } else { &text })?;
+    eprintln!("The report is in {}: report.html, report.txt, report.json", output.display());
+    match &report.rows {
+        Some(rows) if rows.percent < 100.0 => Err(Failure::job(format!(
+            "the output was wrong: {} rows are missing and {} too many, of {}",
+            rows.missing, rows.extra, rows.expected
+        ))),
+        None => Err(Failure::job("the output could not be checked; see “Not measured”")),
+        _ => Ok(()),
+    }
+}
+
+/// The document of the last run, if there is one.
+fn read_last(path: &Path) -> Result<Option<String>, String> {
+    match std::fs::metadata(path) {
+        Ok(about) if about.len() > MAX_BYTES => Err(format!("it has {} bytes", about.len())),
+        Ok(_) => std::fs::read_to_string(path).map(Some).map_err(|e| e.to_string()),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(e.to_string()),
+    }
+}

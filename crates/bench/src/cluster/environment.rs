@@ -1,0 +1,156 @@
+//! What a run is on: machine, disk, build, and who else is at work.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use streamkeeper_cli::zookeeper_probe::median;
+
+use super::report::Environment;
+
+/// How many syncs the latency is taken from.
+const SYNCS: usize = 200;
+
+/// Time over which it is seen how busy the processors are.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Of `/proc`, on every Linux.
+const TICKS_PER_S: f64 = 100.0;
+
+/// Ticks of all processors since the start of the machine: all, idle, and taken by the host.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Ticks {
+    all: u64,
+    idle: u64,
+    stolen: u64,
+}
+
+impl Ticks {
+    /// Up to now; `None`: it cannot be told here.
+    pub(super) fn now() -> Option<Self> {
+        ticks(&std::fs::read_to_string("/proc/stat").ok()?)
+    }
+
+    /// Share of the time since then that the host gave to others, percent.
+    pub(super) fn stolen_percent(&self, since: &Self) -> Option<f64> {
+        percent(self.stolen.checked_sub(since.stolen)?, self.all.checked_sub(since.all)?)
+    }
+
+    /// Share of the time since then that went to others than those who used `own_s` seconds of it, percent.
+    pub(super) fn others_percent(&self, since: &Self, own_s: f64) -> Option<f64> {
+        let all = self.all.checked_sub(since.all)?;
+        let own_percent = 100.0 * own_s * TICKS_PER_S / all.max(1) as f64;
+        Some((self.busy_percent(since)? - own_percent).max(0.0))
+    }
+
+    fn busy_percent(&self, since: &Self) -> Option<f64> {
+        let all = self.all.checked_sub(since.all)?;
+        percent(all.checked_sub(self.idle.checked_sub(since.idle)?)?, all)
+    }
+}
+
+fn percent(part: u64, all: u64) -> Option<f64> {
+    (all > 0).then(|| 100.0 * part as f64 / all as f64)
+}
+
+/// The first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal.
+fn ticks(stat: &str) -> Option<Ticks> {
+    let line = stat.lines().next()?.strip_prefix("cpu ")?;
+    let fields: Vec<u64> = line.split_whitespace().take(8).map(str::parse).collect::<Result<_, _>>().ok()?;
+    let at = |index: usize| fields.get(index).copied().unwrap_or(0);
+    Some(Ticks { all: fields.iter().sum(), idle: at(3) + at(4), stolen: at(7) })
+}
+
+/// Looks around, before anything is started. The version of ZooKeeper, and what is stolen, come later. Takes [`LOOK`] and some syncs.
+///
+/// # Errors
+/// When nothing can be written to `directory`.
+pub(super) fn look(directory: &Path) -> std::io::Result<Environment> {
+    let before = Ticks::now();
+    std::thread::sleep(LOOK);
+    let busy_percent = Ticks::now().zip(before).and_then(|(now, before)| now.busy_percent(&before));
+    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+    let syncs = syncs(directory)?;
+    let memory = field(&read("/proc/meminfo"), "MemTotal");
+    let memory = memory.and_then(|text| text.split_whitespace().next()?.parse::<u64>().ok());
+    let load = read("/proc/loadavg");
+    let kernel = read("/proc/sys/kernel/osrelease");
+    Ok(Environment {
+        processor: field(&read("/proc/cpuinfo"), "model name").unwrap_or_else(|| "unknown".into()),
+        cores: std::thread::available_parallelism().map_or(0, usize::from),
+        memory_mib: memory.map(|kib| kib >> 10),
+        kernel: if kernel.is_empty() { "unknown".into() } else { format!("Linux {}", kernel.trim()) },
+        directory: directory.display().to_string(),
+        file_system: file_system(&read("/proc/mounts"), directory),
+        fsync_p50_ms: Some(median(&syncs)),
+        fsync_p99_ms: syncs.get(syncs.len() * 99 / 100).copied(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        build: if cfg!(debug_assertions) { "debug" } else { "release" }.into(),
+        zookeeper: "unknown".into(),
+        load_average: load.split_whitespace().next().and_then(|text| text.parse().ok()),
+        busy_percent,
+        stolen_percent: None,
+        others_percent: None,
+    })
+}
+
+fn field(text: &str, name: &str) -> Option<String> {
+    let line = text.lines().find(|line| line.starts_with(name))?;
+    Some(line.split_once(':')?.1.trim().to_owned())
+}
+
+/// The kind of the innermost mount that a directory is on.
+fn file_system(mounts: &str, directory: &Path) -> Option<String> {
+    let mounts = mounts.lines().filter_map(|line| {
+        let mut fields = line.split_whitespace();
+        Some((fields.nth(1)?, fields.next()?))
+    });
+    let around = mounts.filter(|(at, _)| directory.starts_with(at));
+    around.max_by_key(|(at, _)| at.len()).map(|(_, kind)| kind.to_owned())
+}
+
+/// Milliseconds that it takes to have 4 KiB more of a file on disk, in order of size.
+fn syncs(directory: &Path) -> std::io::Result<Vec<f64>> {
+    let path = directory.join("fsync-probe");
+    let mut file = File::create(&path)?;
+    let mut taken = Vec::with_capacity(SYNCS);
+    for _ in 0..SYNCS {
+        file.write_all(&[0; 4096])?;
+        let begin = Instant::now();
+        file.sync_data()?;
+        taken.push(begin.elapsed().as_secs_f64() * 1000.0);
+    }
+    std::fs::remove_file(&path)?;
+    taken.sort_by(f64::total_cmp);
+    Ok(taken)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proc_files_are_read() {
+        let ticks = |text: &str| ticks(text).expect("ticks");
+        let before = ticks("cpu  100 0 50 800 50 0 0 0 0 0\ncpu0 1 2");
+        let now = ticks("cpu  130 0 60 840 60 0 0 10 0 0\n");
+        assert_eq!((now.busy_percent(&before), now.stolen_percent(&before)), (Some(50.0), Some(10.0)));
+        assert_eq!(before.busy_percent(&now), None);
+        assert_eq!(
+            (now.others_percent(&before, 0.3), now.others_percent(&before, 9.0)),
+            (Some(20.0), Some(0.0))
+        );
+        assert_eq!(super::ticks("nonsense"), None);
+        let mounts = "/dev/a / ext4 rw 0 0\ntmpfs /tmp tmpfs rw 0 0\n/dev/b /tmpfoo xfs rw 0 0\n";
+        let kind = |path: &str| file_system(mounts, Path::new(path));
+        assert_eq!((kind("/tmp/x").as_deref(), kind("/var").as_deref()), (Some("tmpfs"), Some("ext4")));
+    }
+
+    #[test]
+    fn a_directory_is_looked_at_and_left_as_it_was() {
+        let directory = tempfile::tempdir().expect("a directory");
+        assert_eq!(syncs(directory.path()).expect("written").len(), SYNCS);
+        assert_eq!(std::fs::read_dir(directory.path()).expect("a directory").count(), 0);
+    }
+}

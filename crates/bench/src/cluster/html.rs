@@ -1,0 +1,141 @@
+//! The report as one page, which needs nothing else: no scripts, no fonts, no files. Pure.
+
+use std::fmt::Write;
+
+use super::sections::Section;
+use super::text::is_numeric;
+
+/// Text for between tags and within quotes.
+pub(super) fn escape(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            '&' => out.push_str("&amp;"),
+            '"' => out.push_str("&quot;"),
+            '\'' => out.push_str("&#39;"),
+            c => out.push(c),
+        }
+    }
+    out
+}
+
+/// All sections as a page.
+pub(super) fn page(title: &str, sections: &[Section]) -> String {
+    let title = escape(title);
+    let mut out = format!(
+        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" content=\"width=device-width\">\n<title>{title}</title>\n<style>\n{}</style>\n</head>\n<body>\n<h1>{title}</h1>\n",
+        include_str!("page.css")
+    );
+    for section in sections {
+        let _ = writeln!(out, "<section>\n<h2>{}</h2>", escape(&section.title));
+        for paragraph in &section.says {
+            let _ = writeln!(out, "<p>{}</p>", escape(paragraph));
+        }
+        if !section.rows.is_empty() {
+            table(section, &mut out);
+        }
+        for plot in &section.plots {
+            let _ = write!(out, "<figure>\n{}</figure>\n", plot.svg());
+        }
+        out.push_str("</section>\n");
+    }
+    out.push_str("</body>\n</html>\n");
+    out
+}
+
+fn table(section: &Section, out: &mut String) {
+    let right: Vec<bool> = (0..section.columns.len()).map(|column| is_numeric(section, column)).collect();
+    let class = |column: usize| if right.get(column) == Some(&true) { " class=\"n\"" } else { "" };
+    out.push_str("<div class=\"table\"><table>\n<tr>");
+    for (column, name) in section.columns.iter().enumerate() {
+        let _ = write!(out, "<th{}>{}</th>", class(column), escape(name));
+    }
+    out.push_str("</tr>\n");
+    for row in &section.rows {
+        out.push_str("<tr>");
+        for (column, cell) in row.iter().enumerate() {
+            let _ = write!(out, "<td{}>{}</td>", class(column), escape(cell));
+        }
+        out.push_str("</tr>\n");
+    }
+    out.push_str("</table></div>\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::compare::Comparison;
+    use super::super::samples::report;
+    use super::super::sections::sections;
+    use super::super::text::text;
+    use super::*;
+
+    /// Compares with the file of this name, or writes it where `UPDATE_EXPECT` is set.
+    fn golden(name: &str, actual: &str) {
+        let path = format!("{}/src/cluster/golden/{name}", env!("CARGO_MANIFEST_DIR"));
+        if std::env::var_os("UPDATE_EXPECT").is_some() {
+            std::fs::write(&path, actual).expect("writable");
+        }
+        assert_eq!(actual, std::fs::read_to_string(&path).expect(&path), "UPDATE_EXPECT=1 renews {path}");
+    }
+
+    #[test]
+    fn a_report_is_shown_as_text_page_and_json() {
+        let report = report();
+        let sections =
+            sections(&report, &Comparison::None("there is no earlier run in the output directory".into()));
+        golden("report.txt", &text(&sections));
+        let page = page("A <run>", &sections);
+        golden("report.html", &page);
+        for foreign in ["http://", "https://", "<script", "src=", "@import", "url("] {
+            assert!(!page.contains(foreign), "{foreign}");
+        }
+        let json = serde_json::to_string_pretty(&report).expect("JSON");
+        golden("report.json", &format!("{json}\n"));
+        // Numbers lose a last digit on the way.
+        let read: super::super::report::Report = serde_json::from_str(&json).expect("a report");
+        let none = Comparison::None("there is no earlier run in the output directory".into());
+        assert_eq!(text(&super::super::sections::sections(&read, &none)), text(&sections));
+    }
+
+    #[test]
+    fn rows_in_files_and_the_last_run_are_told_of() {
+        let mut report = report();
+        let last = serde_json::to_string(&report).expect("JSON");
+        report.settings.sink = "files".into();
+        let other = super::super::compare::compare(&report, Ok(Some(&last)));
+        let text = |comparison| text(&sections(&report, comparison));
+        let told = text(&other);
+        assert!(told.contains("when its file is committed"), "{told}");
+        assert!(told.contains("had other settings: sink was \"print\", is \"files\"."), "{told}");
+        let mut report = report.clone();
+        report.settings.sink = "print".into();
+        if let Some(stage) = &mut report.stream {
+            stage.maximum.per_s.value *= 2.0;
+        }
+        let lines = text(&super::super::compare::compare(&report, Ok(Some(&last))));
+        let line = lines.lines().find(|line| line.contains("rows, maximum")).expect("a line");
+        let words: Vec<&str> = line.split_whitespace().collect();
+        assert_eq!(words[2..7], ["400,000", "800,000", "rows/s", "+100.0", "%"], "{line}");
+        assert!(line.ends_with("better, above the noise"));
+    }
+
+    #[test]
+    fn what_is_not_there_is_told() {
+        let mut report = report();
+        (report.zookeeper, report.stream, report.faults, report.rows) = (None, None, None, None);
+        report.processes.clear();
+        report.environment.busy_percent = Some(55.0);
+        let text = text(&sections(&report, &Comparison::None("why".into())));
+        for told in [
+            "consistency   not measured",
+            "Not compared: why.",
+            "The processes are not ours",
+            "one server: not applicable",
+            "Other processes used up to 55 % of the processors",
+        ] {
+            assert!(text.contains(told), "{told}: {text}");
+        }
+    }
+}

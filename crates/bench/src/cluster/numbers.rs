@@ -1,0 +1,51 @@
+//! Numbers as they are shown: three digits that count, and thousands apart. Pure.
+
+use streamkeeper_cli::output::numbers::count;
+
+use super::measure::Figure;
+
+/// A number without more digits than it is good for.
+pub(super) fn number(value: f64) -> String {
+    let size = value.abs();
+    if size >= 100.0 {
+        let whole = count(size.round() as u64);
+        return if value < 0.0 { format!("-{whole}") } else { whole };
+    }
+    let places = if size >= 10.0 { 1 } else { 2 };
+    let text = format!("{value:.places$}");
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+/// A share in percent: 100 only when nothing is amiss.
+pub(super) fn percent(value: f64) -> String {
+    let text = format!("{value:.2}");
+    let text = if value < 100.0 && text == "100.00" { "99.99" } else { &text };
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+/// A number with its noise.
+pub(super) fn figure(figure: Figure) -> String {
+    match figure.noise {
+        Some(noise) => format!("{} ± {:.0} %", number(figure.value), noise * 100.0),
+        None => number(figure.value),
+    }
+}
+
+/// A number, or a dash where there is none.
+pub(super) fn maybe(value: Option<f64>) -> String {
+    value.map_or_else(|| "–".to_owned(), number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn three_digits_count() {
+        let shown = [0.0, 0.004, 0.126, 1.5, 12.34, 99.96, 1234.5, -1234.5].map(number);
+        assert_eq!(shown, ["0", "0", "0.13", "1.5", "12.3", "100", "1,235", "-1,235"]);
+        assert_eq!([100.0, 99.999, 98.5, 0.0].map(percent), ["100", "99.99", "98.5", "0"]);
+        assert_eq!(figure(Figure { value: 2000.0, noise: Some(0.051) }), "2,000 ± 5 %");
+        assert_eq!(maybe(None), "–");
+    }
+}

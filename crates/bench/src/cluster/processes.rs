@@ -1,0 +1,269 @@
+//! A cluster of one's own: a keeper, JobManagers and TaskManagers, each a process of this program, on free ports, in one directory.
+//!
+//! Invariant: whatever ends the run, a panic or Ctrl-C as well, no process and no file of it is left.
+
+use std::fs::OpenOptions;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use streamkeeper_cli::resource_usage::Usage;
+
+use super::report::Process;
+use super::rest::program;
+use super::sink::Seen;
+
+/// What a process is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Keeper,
+    JobManager,
+    TaskManager,
+}
+
+/// How many of each, and what they are told.
+#[derive(Debug, Clone)]
+pub(super) struct Plan {
+    pub(super) job_managers: usize,
+    pub(super) task_managers: usize,
+    pub(super) slots: usize,
+    /// Keys for JobManagers and TaskManagers.
+    pub(super) keys: Vec<String>,
+}
+
+/// One process over all its lives.
+struct Member {
+    name: String,
+    role: Role,
+    arguments: Vec<String>,
+    /// Of a JobManager: its ports.
+    rest_port: u16,
+    rpc_port: u16,
+    life: Option<Life>,
+    starts: u32,
+    wall: Duration,
+    cpu_s: f64,
+    peak_bytes: u64,
+}
+
+struct Life {
+    child: Child,
+    began: Instant,
+}
+
+/// The processes.
+pub(super) struct Processes {
+    members: Vec<Member>,
+    directory: PathBuf,
+    zookeeper_port: u16,
+    seen: Seen,
+}
+
+impl Processes {
+    /// Chooses ports and directories; starts nothing yet.
+    pub(super) fn new(plan: &Plan, directory: &Path, seen: Seen) -> Result<Self, String> {
+        std::fs::create_dir_all(directory.join("logs"))
+            .map_err(|e| format!("{}: {e}", directory.display()))?;
+        // All are held until each is found, so that none is found twice.
+        let ports: Vec<TcpListener> = (0..=2 * plan.job_managers)
+            .map(|_| TcpListener::bind("127.0.0.1:0"))
+            .collect::<Result<_, _>>()
+            .map_err(|e| format!("there is no free port: {e}"))?;
+        let mut ports = ports.iter().filter_map(|socket| Some(socket.local_addr().ok()?.port()));
+        let mut port = || ports.next().ok_or_else(|| "there is no free port".to_owned());
+        let zookeeper_port = port()?;
+        let mut members = vec![Member::new("zk", Role::Keeper, keeper(directory, zookeeper_port), (0, 0))];
+        let shared = [
+            format!("high-availability.zookeeper.quorum=127.0.0.1:{zookeeper_port}"),
+            format!("execution.checkpointing.dir={}", directory.join("checkpoints").display()),
+        ];
+        let arguments = |role: &str, own: &[String]| {
+            let mut arguments = vec![role.to_owned()];
+            let keys = shared.iter().chain(own).chain(&plan.keys);
+            arguments.extend(keys.flat_map(|key| ["--set".to_owned(), key.clone()]));
+            arguments
+        };
+        for i in 0..plan.job_managers {
+            let (rest, rpc) = (port()?, port()?);
+            let own = [format!("rest.port={rest}"), format!("jobmanager.rpc.port={rpc}")];
+            let arguments = arguments("jobmanager", &own);
+            members.push(Member::new(&format!("jm{i}"), Role::JobManager, arguments, (rest, rpc)));
+        }
+        for i in 0..plan.task_managers {
+            let own = [
+                format!("taskmanager.numberOfTaskSlots={}", plan.slots),
+                format!("taskmanager.resource-id=tm{i}"),
+            ];
+            members.push(Member::new(
+                &format!("tm{i}"),
+                Role::TaskManager,
+                arguments("taskmanager", &own),
+                (0, 0),
+            ));
+        }
+        Ok(Self { members, directory: directory.to_owned(), zookeeper_port, seen })
+    }
+
+    /// `host:port` of ZooKeeper.
+    pub(super) fn zookeeper(&self) -> String {
+        format!("127.0.0.1:{}", self.zookeeper_port)
+    }
+
+    /// `host:port` of each JobManager's REST API.
+    pub(super) fn rest(&self) -> Vec<String> {
+        let job_managers = self.members.iter().filter(|member| member.role == Role::JobManager);
+        job_managers.map(|member| format!("127.0.0.1:{}", member.rest_port)).collect()
+    }
+
+    /// Starts all that are not there.
+    pub(super) fn start_all(&mut self) -> Result<(), String> {
+        (0..self.members.len()).try_for_each(|at| self.start(at))
+    }
+
+    /// Starts a process (anew).
+    pub(super) fn start(&mut self, at: usize) -> Result<(), String> {
+        let member = &mut self.members[at];
+        if member.life.is_some() {
+            return Ok(());
+        }
+        let fail = |e: std::io::Error| format!("{} cannot be started: {e}", member.name);
+        let log = self.directory.join("logs").join(format!("{}.log", member.name));
+        let log = OpenOptions::new().create(true).append(true).open(log).map_err(fail)?;
+        let mut command = program()?;
+        command.args(&member.arguments).current_dir(&self.directory).stderr(log);
+        command.stdout(if member.role == Role::TaskManager { Stdio::piped() } else { Stdio::null() });
+        let mut child = command.spawn().map_err(fail)?;
+        if let Some(output) = child.stdout.take() {
+            self.seen.follow_output(output);
+        }
+        member.life = Some(Life { child, began: Instant::now() });
+        member.starts += 1;
+        Ok(())
+    }
+
+    /// SIGKILL.
+    pub(super) fn kill(&mut self, at: usize) {
+        self.members[at].end();
+    }
+
+    pub(super) fn name(&self, at: usize) -> &str {
+        &self.members[at].name
+    }
+
+    /// Those of a role that run.
+    pub(super) fn alive(&self, role: Role) -> Vec<usize> {
+        (0..self.members.len())
+            .filter(|at| self.members[*at].role == role && self.members[*at].life.is_some())
+            .collect()
+    }
+
+    /// The REST address of a JobManager.
+    pub(super) fn rest_of(&self, at: usize) -> String {
+        format!("127.0.0.1:{}", self.members[at].rest_port)
+    }
+
+    /// The JobManager with this RPC address.
+    pub(super) fn with_rpc(&self, address: &str) -> Option<usize> {
+        let port: u16 = address.rsplit_once(':')?.1.parse().ok()?;
+        self.members.iter().position(|member| member.role == Role::JobManager && member.rpc_port == port)
+    }
+
+    /// CPU time of all, over all their lives, seconds.
+    pub(super) fn cpu_s(&self) -> f64 {
+        self.members.iter().map(|member| member.usage().cpu_s).sum()
+    }
+
+    /// What each has used.
+    pub(super) fn usage(&self) -> Vec<Process> {
+        self.members
+            .iter()
+            .map(|member| {
+                let usage = member.usage();
+                let wall =
+                    member.wall + member.life.as_ref().map_or(Duration::ZERO, |life| life.began.elapsed());
+                // Where there is no /proc nothing was measured.
+                let known = usage.peak_bytes > 0;
+                Process {
+                    name: member.name.clone(),
+                    starts: member.starts,
+                    wall_s: wall.as_secs_f64(),
+                    cpu_s: known.then_some(usage.cpu_s),
+                    peak_mib: known.then_some(usage.peak_bytes as f64 / f64::from(1 << 20)),
+                }
+            })
+            .collect()
+    }
+
+    /// A process that has ended of itself, with the end of its log.
+    pub(super) fn died(&mut self) -> Option<String> {
+        for member in &mut self.members {
+            let Some(life) = &mut member.life else { continue };
+            if let Ok(Some(status)) = life.child.try_wait() {
+                let log = self.directory.join("logs").join(format!("{}.log", member.name));
+                let text = std::fs::read_to_string(&log).unwrap_or_default();
+                let last = text.lines().last().unwrap_or("it said nothing");
+                return Some(format!("{} has ended of itself with {status}: {last}", member.name));
+            }
+        }
+        None
+    }
+}
+
+impl Drop for Processes {
+    fn drop(&mut self) {
+        self.members.iter_mut().rev().for_each(Member::end);
+    }
+}
+
+impl Member {
+    fn new(name: &str, role: Role, arguments: Vec<String>, (rest_port, rpc_port): (u16, u16)) -> Self {
+        Self {
+            name: name.to_owned(),
+            role,
+            arguments,
+            rest_port,
+            rpc_port,
+            life: None,
+            starts: 0,
+            wall: Duration::ZERO,
+            cpu_s: 0.0,
+            peak_bytes: 0,
+        }
+    }
+
+    /// Over all lives, up to now.
+    fn usage(&self) -> Usage {
+        let now = self.life.as_ref().and_then(|life| Usage::of(life.child.id())).unwrap_or_default();
+        Usage { cpu_s: self.cpu_s + now.cpu_s, peak_bytes: self.peak_bytes.max(now.peak_bytes) }
+    }
+
+    fn end(&mut self) {
+        let usage = self.usage();
+        let Some(mut life) = self.life.take() else { return };
+        (self.cpu_s, self.peak_bytes) = (usage.cpu_s, usage.peak_bytes);
+        // It may have ended of itself.
+        let _ = life.child.kill();
+        let _ = life.child.wait();
+        self.wall += life.began.elapsed();
+    }
+}
+
+fn keeper(directory: &Path, port: u16) -> Vec<String> {
+    let data = directory.join("zookeeper").display().to_string();
+    let port = port.to_string();
+    let arguments = [
+        "keeper",
+        "--data-dir",
+        &data,
+        "--client-port",
+        &port,
+        "--listen",
+        "127.0.0.1",
+        "--set",
+        "maxClientCnxns=0",
+        "--set",
+        "4lw.commands.whitelist=*",
+    ];
+    arguments.map(str::to_owned).to_vec()
+}

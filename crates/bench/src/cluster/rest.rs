@@ -1,0 +1,130 @@
+//! What is asked of the cluster: by REST of any of its JobManagers, and scripts by `streamkeeper run`.
+
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde_json::Value;
+use streamkeeper_cli::{Failure, rest_client};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_net::blocking::Method;
+
+/// How long a JobManager may take for an answer.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Answers are no larger, bytes.
+const MAX_ANSWER_BYTES: usize = 4 << 20;
+
+/// A way to the cluster.
+pub(super) struct Rest {
+    way: rest_client::Rest,
+    /// `host:port` of each JobManager.
+    pub(super) addresses: Vec<String>,
+}
+
+impl Rest {
+    pub(super) fn new(addresses: Vec<String>) -> Result<Self, Failure> {
+        // What configuration its user has is not that of the run.
+        let config = Config::with_keys(streamkeeper_cluster::config::KEYS);
+        Ok(Self { way: rest_client::Rest::new(&config, TIMEOUT, MAX_ANSWER_BYTES, None)?, addresses })
+    }
+
+    /// The answer of one.
+    pub(super) fn ask(&self, address: &str, path: &str) -> Result<Value, String> {
+        self.send(&Method::GET, address, path)
+    }
+
+    fn send(&self, method: &Method, address: &str, path: &str) -> Result<Value, String> {
+        let answer = self.way.ask(address, method, path, None);
+        let answer =
+            answer.map_err(|e| format!("the JobManager at {address} does not answer: {}", e.reason))?;
+        if !answer.status.is_success() {
+            return Err(format!("the JobManager at {address} refused with {}", answer.said()));
+        }
+        if answer.body.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&answer.body)
+            .map_err(|_| format!("what answers at {address} is not a JobManager's REST API"))
+    }
+
+    /// The answer of any.
+    pub(super) fn get(&self, path: &str) -> Result<Value, String> {
+        self.any(|address| self.ask(address, path))
+    }
+
+    /// Ends a job.
+    pub(super) fn cancel(&self, job: &str) -> Result<Value, String> {
+        self.any(|address| self.send(&Method::PATCH, address, &format!("/jobs/{job}?mode=cancel")))
+    }
+
+    fn any(&self, ask: impl Fn(&str) -> Result<Value, String>) -> Result<Value, String> {
+        let mut last = "there is no JobManager to ask".to_owned();
+        for address in &self.addresses {
+            match ask(address) {
+                Ok(answer) => return Ok(answer),
+                Err(reason) => last = reason,
+            }
+        }
+        Err(last)
+    }
+
+    /// The state of a job, and its last error.
+    pub(super) fn state(&self, job: &str) -> Result<(String, Option<String>), String> {
+        let shown = self.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
+        let text = |key: &str| shown.get(key).and_then(Value::as_str).map(str::to_owned);
+        Ok((text("state").unwrap_or_default(), text("error")))
+    }
+
+    /// The attempt of each task of a job.
+    pub(super) fn attempts(&self, job: &str) -> Option<Vec<u64>> {
+        let shown = self.get(&format!("/v1/streamkeeper/jobs/{job}")).ok()?;
+        let vertices = shown.get("vertices")?.as_array()?.iter();
+        let subtasks = vertices.filter_map(|vertex| vertex.get("subtasks")?.as_array()).flatten();
+        subtasks.map(|subtask| subtask.get("attempt")?.as_u64()).collect()
+    }
+
+    /// Who leads, as the one at `address` knows it: epoch and RPC address.
+    pub(super) fn leader(&self, address: &str) -> Option<(u64, String)> {
+        let answer = self.ask(address, "/v1/streamkeeper/leader").ok()?;
+        let leader = answer.get("leader")?;
+        Some((leader.get("epoch")?.as_u64()?, leader.get("rpc_address")?.as_str()?.to_owned()))
+    }
+
+    /// Submits a script with one job; its id.
+    pub(super) fn submit(
+        &self,
+        script: &Path,
+        parallelism: u16,
+        keys: &[String],
+        within: &Path,
+    ) -> Result<String, String> {
+        let mut last = String::new();
+        for address in &self.addresses {
+            let done = program()?
+                .args(["run", "--detached", "--json", "-m", address, "-p", &parallelism.to_string(), "-f"])
+                .arg(script)
+                .args(keys.iter().flat_map(|key| ["--set", key]))
+                .current_dir(within)
+                .output()
+                .map_err(|e| format!("cannot run this program: {e}"))?;
+            if done.status.success() {
+                let answer: Value = serde_json::from_slice(&done.stdout).unwrap_or_default();
+                let id = answer.get("jobid").and_then(Value::as_str);
+                return id.map(str::to_owned).ok_or_else(|| "`run` told no id of a job".to_owned());
+            }
+            last = String::from_utf8_lossy(&done.stderr).trim().trim_start_matches("error: ").to_owned();
+        }
+        Err(format!("the job cannot be submitted: {last}"))
+    }
+}
+
+/// This program, to be started anew: in a group of its own, so that Ctrl-C is for the one who started it, who ends it. What configuration its
+/// user has is not that of the run.
+pub(super) fn program() -> Result<Command, String> {
+    let path: PathBuf = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
+    let mut command = Command::new(path);
+    command.env_remove("STREAMKEEPER_CONF").stdin(Stdio::null()).process_group(0);
+    Ok(command)
+}

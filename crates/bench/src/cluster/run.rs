@@ -1,0 +1,109 @@
+//! A run as its user sees it: what it is at, how far it is, and that it stops when it is told to.
+
+use std::io::IsTerminal;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use streamkeeper_cli::Failure;
+
+/// How often it is seen whether the run is to stop.
+const STEP: Duration = Duration::from_millis(20);
+
+/// How far a run is.
+pub(super) struct Run {
+    stop: Arc<AtomicBool>,
+    bar: Option<ProgressBar>,
+    began: Instant,
+}
+
+impl Run {
+    /// Begins a run that will take about so many seconds. From now on Ctrl-C asks it to stop.
+    pub(super) fn begin(estimate_s: u64) -> Result<Self, Failure> {
+        let stop = Arc::new(AtomicBool::new(false));
+        let told = stop.clone();
+        streamkeeper_node::signals::on_end(move || told.store(true, Ordering::Relaxed))
+            .map_err(|e| Failure::job(format!("cannot wait for signals: {e}")))?;
+        let bar = std::io::stderr().is_terminal().then(|| {
+            let bar = ProgressBar::new(estimate_s);
+            if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos:>3} of about {len} s  {msg}") {
+                bar.set_style(style);
+            }
+            bar
+        });
+        Ok(Self { stop, bar, began: Instant::now() })
+    }
+
+    /// Says what it is at.
+    pub(super) fn stage(&self, what: &str) {
+        match &self.bar {
+            Some(bar) => bar.set_message(what.to_owned()),
+            None => eprintln!("{:>5.0} s  {what}", self.began.elapsed().as_secs_f64()),
+        }
+        self.tick();
+    }
+
+    /// A failure if it is to stop.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        if self.stop.load(Ordering::Relaxed) {
+            return Err(Failure::job("interrupted: what was started is ended, and no report was written"));
+        }
+        self.tick();
+        Ok(())
+    }
+
+    /// Waits.
+    pub(super) fn sleep(&self, time: Duration) -> Result<(), Failure> {
+        let until = Instant::now() + time;
+        loop {
+            self.check()?;
+            let left = until.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Ok(());
+            }
+            std::thread::sleep(left.min(STEP));
+        }
+    }
+
+    /// Waits until something is there, or the time is over: `None`.
+    pub(super) fn until<T>(
+        &self,
+        time: Duration,
+        mut look: impl FnMut() -> Result<Option<T>, Failure>,
+    ) -> Result<Option<T>, Failure> {
+        let until = Instant::now() + time;
+        loop {
+            if let Some(found) = look()? {
+                return Ok(Some(found));
+            }
+            if Instant::now() >= until {
+                return Ok(None);
+            }
+            self.sleep(STEP)?;
+        }
+    }
+
+    /// Since it began.
+    pub(super) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    fn tick(&self) {
+        if let Some(bar) = &self.bar {
+            let elapsed = self.began.elapsed().as_secs();
+            if elapsed > bar.length().unwrap_or(0) {
+                bar.set_length(elapsed);
+            }
+            bar.set_position(elapsed);
+        }
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! A report as sections that text and page have in common: sentences, a table, plots. Pure.
+//!
+//! Invariant: whoever reads a section needs nothing else to know what its figures are and how they were measured.
+
+use streamkeeper_cli::output::numbers::count;
+
+use super::compare::Comparison;
+use super::consistency::Replicas;
+use super::measure::{Figure, Latency, PROBE_WITHIN_MS};
+use super::numbers::{figure, maybe, number, percent};
+use super::plot::Chart;
+use super::report::{Faulted, Report, Stage, ranges};
+use super::{about, charts};
+
+/// A part of the report.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Section {
+    pub(super) title: String,
+    /// Paragraphs.
+    pub(super) says: Vec<String>,
+    pub(super) columns: Vec<&'static str>,
+    pub(super) rows: Vec<Vec<String>>,
+    pub(super) plots: Vec<Chart>,
+}
+
+impl Section {
+    pub(super) fn new(title: &str) -> Self {
+        Self { title: title.to_owned(), ..Self::default() }
+    }
+
+    pub(super) fn say(mut self, text: impl Into<String>) -> Self {
+        self.says.push(text.into());
+        self
+    }
+
+    pub(super) fn table(mut self, columns: &[&'static str]) -> Self {
+        self.columns = columns.to_vec();
+        self
+    }
+
+    pub(super) fn row<const N: usize>(&mut self, cells: [String; N]) {
+        self.rows.push(cells.to_vec());
+    }
+}
+
+/// All sections, in order.
+pub(super) fn sections(report: &Report, comparison: &Comparison) -> Vec<Section> {
+    let mut all = vec![summary(report)];
+    if let Some(stage) = &report.stream {
+        all.push(stream(report, stage));
+    }
+    if let Some(stage) = &report.zookeeper {
+        all.push(zookeeper(stage));
+    }
+    if let Some(faulted) = &report.faults {
+        all.push(faults(faulted));
+    }
+    all.extend([consistency(report), about::processes(report), about::compared(comparison)]);
+    all.extend([about::environment(report), about::settings(report)]);
+    if !report.not_measured.is_empty() {
+        let mut section = Section::new("Not measured").table(&["what", "why"]);
+        for line in &report.not_measured {
+            let (what, why) = line.split_once(": ").unwrap_or((line, ""));
+            section.row([what.to_owned(), why.to_owned()]);
+        }
+        all.push(section);
+    }
+    all
+}
+
+fn summary(report: &Report) -> Section {
+    let build = &report.environment.build;
+    let mut section = Section::new("In short").say(format!(
+        "Begun {}, took {} s, on {} cores, {build} build. Cluster: {}.",
+        report.began,
+        number(report.wall_s),
+        report.environment.cores,
+        report.settings.cluster
+    ));
+    if build != "release" {
+        section = section.say(
+            "This is a debug build, which is many times slower than a release build: its figures mean nothing.",
+        );
+    }
+    if let Some(busy) = report.environment.busy() {
+        section = section.say(format!(
+            "Other processes used up to {busy:.0} % of the processors before or during the run. The figures show what the rest could do, and will vary."
+        ));
+    }
+    section = section.table(&["figure", "value", "what it is"]);
+    if let Some(stage) = &report.stream {
+        section.row([
+            "throughput".into(),
+            format!("{} rows/s", figure(stage.maximum.per_s)),
+            "rows per second that reached the sink, with a source as fast as the job takes them".into(),
+        ]);
+        half_load(&mut section, "row", stage);
+    }
+    if let Some(stage) = &report.zookeeper {
+        section.row([
+            "ZooKeeper".into(),
+            format!("{} requests/s", figure(stage.maximum.per_s)),
+            "alternating reads and writes per second that the server answered at full load".into(),
+        ]);
+        half_load(&mut section, "request", stage);
+    }
+    match &report.faults {
+        Some(faulted) => section.row([
+            "availability".into(),
+            format!("{} %", percent(faulted.availability.percent)),
+            format!(
+                "seconds of {} whose probe row was at the sink within {} s, {}",
+                faulted.availability.seconds,
+                PROBE_WITHIN_MS / 1000,
+                match faulted.events.len() as u64 {
+                    0 => "without any fault".to_owned(),
+                    faults => format!("while {} happened", several(faults, "fault")),
+                }
+            ),
+        ]),
+        None => section.row(["availability".into(), "not measured".into(), "no faults were made".into()]),
+    }
+    match &report.rows {
+        Some(rows) => section.row([
+            "consistency".into(),
+            format!("{} %", percent(rows.percent)),
+            "committed rows equal to those of an undisturbed run of the same input".into(),
+        ]),
+        None => section.row(["consistency".into(), "not measured".into(), "see below".into()]),
+    }
+    section.row(["replicas".into(), replicas(&report.replicas).0, replicas(&report.replicas).1]);
+    section
+}
+
+/// The latency at the level in the middle.
+fn half_load(section: &mut Section, what: &str, stage: &Stage) {
+    let Some(level) = stage
+        .levels
+        .iter()
+        .min_by(|a, b| (a.share_percent - 50.0).abs().total_cmp(&(b.share_percent - 50.0).abs()))
+    else {
+        return;
+    };
+    section.row([
+        format!("latency of a {what}"),
+        format!("p50 {} ms, p99 {} ms", of(level.latency.p50_ms), of(level.latency.p99_ms)),
+        format!("at {} % of that throughput, from when the {what} was due", number(level.share_percent)),
+    ]);
+}
+
+const LEVELS: [&str; 10] = [
+    "load %",
+    "offered/s",
+    "achieved/s",
+    "p50 ms",
+    "p90 ms",
+    "p99 ms",
+    "p99.9 ms",
+    "max ms",
+    "per s and ms",
+    "CPU cores",
+];
+
+const OPEN_LOOP: &str = "The load is an open loop: each is sent at a time fixed beforehand, and its latency counts from then, so that a stall shows up in \
+     full. A warm-up before each case is left out. The column “per s and ms” is throughput divided by the p50 latency.";
+
+fn levels(mut section: Section, stage: &Stage) -> Section {
+    section = section.table(&LEVELS);
+    for level in &stage.levels {
+        let latency = &level.latency;
+        let remark = if level.is_borne() { "" } else { " *" };
+        section.row([
+            format!("{}{remark}", number(level.share_percent)),
+            number(level.offered_per_s),
+            figure(level.achieved_per_s),
+            of(latency.p50_ms),
+            of(latency.p90_ms),
+            of(latency.p99_ms),
+            of(latency.p999_ms),
+            maybe(latency.max_ms),
+            maybe(level.per_ms()),
+            maybe(level.cpu_cores),
+        ]);
+    }
+    if stage.levels.iter().any(|level| !level.is_borne()) {
+        section = section.say("* The system could not keep up: less than 95 % arrived in the measured time, or something never did. \
+             The latencies then show how far it had fallen behind.");
+    }
+    let missing: u64 = stage.levels.iter().map(|level| level.missing).sum();
+    if missing > 0 {
+        section = section.say(format!(
+            "{} never came back; each counts with the time that it was waited for.",
+            count(missing)
+        ));
+    }
+    section
+}
+
+fn stream(report: &Report, stage: &Stage) -> Section {
+    let way = match report.settings.sink.as_str() {
+        "print" => {
+            "A source makes rows. They are partitioned by key over both TaskManagers, counted in keyed state, and printed by a sink. \
+             A row's latency runs from when it was due to when the printed line was read."
+        }
+        _ => {
+            "A source makes rows. They are partitioned by key and counted in keyed state; sampled rows also go into exactly-once files. A row has \
+             arrived when its file is committed, so its latency includes the wait for the next checkpoint. “Achieved” counts the rows \
+             that were due in the measured time and arrived."
+        }
+    };
+    let section = Section::new("Rows through a job")
+        .say(way)
+        .say(format!(
+            "At most {} rows/s (± is half the range over five parts of the measured time). {}",
+            figure(stage.maximum.per_s),
+            per_cpu(stage, "rows")
+        ))
+        .say(OPEN_LOOP)
+        .say("At low load a row waits in the exchange for others to fill a buffer, up to execution.buffer-timeout.interval (100 ms by default); its latency includes that.");
+    let mut section = levels(section, stage);
+    section.plots.push(charts::curve("Latency of a row by load", "rows offered a second", stage));
+    section
+}
+
+fn per_cpu(stage: &Stage, what: &str) -> String {
+    match stage.maximum.per_cpu_s {
+        Some(per_s) => {
+            format!(
+                "That is {} {what} for each second of CPU time of all processes of the cluster.",
+                number(per_s)
+            )
+        }
+        None => "The CPU time of the cluster's processes cannot be seen from here.".into(),
+    }
+}
+
+fn zookeeper(stage: &Stage) -> Section {
+    let section = Section::new("Requests to ZooKeeper")
+        .say(
+            "One client with one connection alternates setData and getData on a znode of 100 bytes. A write is answered once it is on disk. No job runs meanwhile.",
+        )
+        .say(format!("At most {} requests/s (± as above). {}", figure(stage.maximum.per_s), per_cpu(stage, "requests")))
+        .say(OPEN_LOOP);
+    let mut section = levels(section, stage);
+    section.plots.push(charts::curve("Latency of a request by load", "requests offered a second", stage));
+    section
+}
+
+fn faults(faulted: &Faulted) -> Section {
+    let availability = &faulted.availability;
+    let (title, during) = match faulted.events.len() {
+        0 => ("A steady load", "without any fault".to_owned()),
+        _ => ("Under faults", "while processes are killed (SIGKILL) and started again".to_owned()),
+    };
+    let mut section = Section::new(title)
+        .say(format!(
+            "The same job, at {} rows/s, for {} s, {during}.",
+            number(faulted.offered_per_s),
+            availability.seconds
+        ))
+        .say(format!(
+            "Availability = 100 · (seconds − seconds down) / seconds = 100 · ({} − {}) / {} = {} %. The first sampled row due in each second is its \
+             probe. A second is down if its probe does not reach the sink within {} s. {}",
+            availability.seconds,
+            availability.down.len(),
+            availability.seconds,
+            percent(availability.percent),
+            PROBE_WITHIN_MS / 1000,
+            down(faulted)
+        ))
+        .say(format!(
+            "Latency over that time: {}. {} of {} sampled rows never arrived.",
+            latency_text(&faulted.latency),
+            count(faulted.missing),
+            count(faulted.samples)
+        ))
+        .table(&["at s", "fault", "process", "started again at s", "new leader after s", "tasks restarted", "longest gap at the sink s"]);
+    for event in &faulted.events {
+        section.row([
+            number(event.at_s),
+            event.fault.clone(),
+            event.victim.clone(),
+            maybe(event.back_s),
+            if event.fault == "leader-kill" { maybe(event.new_leader_s) } else { String::new() },
+            maybe(event.restarted.map(|tasks| tasks as f64)),
+            maybe(event.gap_s),
+        ]);
+    }
+    section.plots.extend(charts::timelines(faulted));
+    section
+}
+
+/// Which seconds are down, and what happened before.
+fn down(faulted: &Faulted) -> String {
+    let ranges = ranges(&faulted.availability.down);
+    if ranges.is_empty() {
+        return "No second was down.".into();
+    }
+    let told = ranges.into_iter().map(|(from, to)| {
+        let which = if from == to { format!("second {from}") } else { format!("seconds {from} to {to}") };
+        // What happens within a second may be what takes it down.
+        match faulted.events.iter().rfind(|event| event.at_s < to as f64 + 1.0) {
+            Some(event) => format!("{which} (after {} at {} s)", event.fault, number(event.at_s)),
+            None => which,
+        }
+    });
+    format!("Down, counted from 0: {}.", told.collect::<Vec<_>>().join(", "))
+}
+
+fn latency_text(latency: &Latency) -> String {
+    format!(
+        "p50 {} ms, p90 {} ms, p99 {} ms, p99.9 {} ms, max {} ms",
+        of(latency.p50_ms),
+        of(latency.p90_ms),
+        of(latency.p99_ms),
+        of(latency.p999_ms),
+        maybe(latency.max_ms)
+    )
+}
+
+fn consistency(report: &Report) -> Section {
+    let mut section = Section::new("Consistency");
+    section = match &report.rows {
+        Some(rows) => section.say(format!(
+            "During the same time a second job reads a bounded input and writes rows and window counts to exactly-once files. Afterwards the same job runs \
+             in one process without faults, and the files are compared. Consistency = 100 · equal / (expected + extra) = 100 · {} / ({} + {}) = {} %; {} missing.",
+            count(rows.equal),
+            count(rows.expected),
+            count(rows.extra),
+            percent(rows.percent),
+            several(rows.missing, "row")
+        )),
+        None => section.say("Rows: not measured."),
+    };
+    let (value, why) = replicas(&report.replicas);
+    section.say(format!("Replicas of ZooKeeper's data: {value} ({why})."))
+}
+
+fn replicas(replicas: &Replicas) -> (String, String) {
+    match replicas {
+        Replicas::OneServer => ("not applicable".into(), "one server: not applicable".into()),
+        Replicas::Unknown(reason) => ("not measured".into(), reason.clone()),
+        Replicas::Compared { servers, zxids, equal, percent: share } => (
+            format!("{} %", percent(*share)),
+            format!(
+                "digests of {servers} servers are equal at {equal} of the {zxids} zxids that more than one told of"
+            ),
+        ),
+    }
+}
+
+/// `1 fault`, `2 faults`.
+fn several(number: u64, what: &str) -> String {
+    format!("{} {what}{}", count(number), if number == 1 { "" } else { "s" })
+}
+
+fn of(figure: Option<Figure>) -> String {
+    maybe(figure.map(|figure| figure.value))
+}

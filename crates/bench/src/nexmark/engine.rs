@@ -1,0 +1,102 @@
+//! An engine that runs scripts, each in a process of its own, and tells what it has used.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+
+use serde_json::Value;
+use streamkeeper_cli::Failure;
+use tempfile::TempDir;
+
+use super::fail;
+use super::topic::check_interrupted;
+
+pub(super) enum Engine {
+    /// By its program.
+    Streamkeeper(PathBuf),
+    /// By the directory of its distribution.
+    Flink(PathBuf),
+}
+
+impl Engine {
+    /// Starts a script, which ends with its job.
+    pub(super) fn start(&self, script: &str) -> Result<Job, Failure> {
+        let directory = tempfile::tempdir().map_err(|e| fail("create a directory", &e))?;
+        let path = |name: &str| directory.path().join(name);
+        let write = |name: &str, text: &str| {
+            std::fs::write(path(name), text).map_err(|e| fail("write the query", &e)).map(|()| path(name))
+        };
+        let create = |name: &str| File::create(path(name)).map_err(|e| fail("create a file", &e));
+        let mut command = match self {
+            Self::Streamkeeper(program) => {
+                let mut command = Command::new(program);
+                command.args(["sql", "--quiet", "-f"]).arg(write("query.sql", script)?);
+                command.arg("--report").arg(path("report")).stdout(create("output")?);
+                command
+            }
+            // A small Java program on the distribution's libraries, with a local cluster.
+            Self::Flink(home) => {
+                let mut command = Command::new("java");
+                for package in
+                    ["lang", "util", "net", "io", "nio", "time", "util.concurrent", "util.concurrent.atomic"]
+                {
+                    command.arg(format!("--add-opens=java.base/java.{package}=ALL-UNNAMED"));
+                }
+                command.arg("-cp").arg(home.join("lib/*"));
+                command.arg(write("OnFlink.java", include_str!("OnFlink.java"))?);
+                command.arg(write("query.sql", script)?).stdout(create("report")?);
+                command
+            }
+        };
+        let process = command.stderr(create("errors")?).spawn();
+        Ok(Job { process: process.map_err(|e| fail("run a query", &e))?, directory })
+    }
+
+    /// Runs a script to its end; returns what its process has used.
+    pub(super) fn run(&self, script: &str) -> Result<Value, Failure> {
+        let mut job = self.start(script)?;
+        let status = job.process.wait().map_err(|e| fail("wait for a query", &e))?;
+        // Ctrl-C ends it as well.
+        check_interrupted()?;
+        if !status.success() {
+            return Err(job.failure());
+        }
+        let report = job.read("report")?;
+        serde_json::from_str(report.lines().last().unwrap_or_default())
+            .map_err(|e| fail("read the report", &e))
+    }
+}
+
+/// A script that runs. It is killed when this is dropped.
+pub(super) struct Job {
+    process: Child,
+    directory: TempDir,
+}
+
+impl Job {
+    /// A failure if it has ended, which it should not.
+    pub(super) fn check(&mut self) -> Result<(), Failure> {
+        match self.process.try_wait() {
+            Ok(None) => Ok(()),
+            Ok(Some(_)) => Err(self.failure()),
+            Err(e) => Err(fail("ask for a process", &e)),
+        }
+    }
+
+    fn read(&self, name: &str) -> Result<String, Failure> {
+        let path = self.directory.path().join(name);
+        std::fs::read_to_string(path).map_err(|e| fail("read what a query has written", &e))
+    }
+
+    fn failure(&self) -> Failure {
+        self.read("errors").map_or_else(|failure| failure, Failure::job)
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        // Both fail only when it has ended.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}

@@ -1,0 +1,245 @@
+//! How late rows are behind a job that copies them from topic to topic.
+//!
+//! The load is an open loop: row `n` is due `n / rate` after the beginning, whatever has happened to those before it, and carries that time. So
+//! what is written late, since something stalls, is late by that as well.
+
+use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
+
+use streamkeeper_cli::Failure;
+use streamkeeper_kafka::consumer::{Consumer, Event};
+use streamkeeper_kafka::producer::Producer;
+use streamkeeper_kafka::records::batches;
+use streamkeeper_kafka::{Error, TopicPartition};
+
+use super::engine::Job;
+use super::fail;
+use super::topic::{Topic, check_interrupted};
+use crate::cluster::histogram::Histogram;
+
+/// Compilers and caches get warm.
+const WARM_UP: Duration = Duration::from_secs(10);
+const MEASURED: Duration = Duration::from_secs(20);
+/// Rows that tell how fast a job is.
+const SPEED_ROWS: u64 = 1_000_000;
+/// For the first row, which a job has to start for, and for the last ones.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Between two requests of the load, at least, and rows in each, at most.
+const STEP: Duration = Duration::from_millis(1);
+const STEP_ROWS: u64 = 4096;
+/// Behind a row's other fields.
+const DUE: &[u8] = b",\"due\":";
+
+/// A job that copies rows from topic to topic, with who writes and who reads them.
+pub(super) struct Way<'a> {
+    job: Job,
+    producer: Producer,
+    arriving: Consumer,
+    /// What they look like.
+    rows: &'a [Vec<u8>],
+}
+
+impl<'a> Way<'a> {
+    /// Ready when the job has copied a first row.
+    pub(super) fn open(job: Job, (from, to): (&Topic, &Topic), rows: &'a [Vec<u8>]) -> Result<Self, Failure> {
+        let arriving = open(to)?;
+        let producer = Producer::open(from.settings.clone(), &from.name).map_err(Failure::job)?;
+        let mut way = Self { job, producer, arriving, rows };
+        way.load(1.0, 1, |_, _| ())?;
+        Ok(way)
+    }
+
+    /// How many rows a second it carries, if all are due at once.
+    pub(super) fn speed(&mut self) -> Result<f64, Failure> {
+        let begun = Instant::now();
+        self.load(f64::INFINITY, SPEED_ROWS, |_, _| ())?;
+        Ok(SPEED_ROWS as f64 / begun.elapsed().as_secs_f64())
+    }
+
+    /// By how many microseconds each row is late if so many are due in a second.
+    pub(super) fn lateness(&mut self, per_s: f64) -> Result<Histogram, Failure> {
+        let (mut late, total) = (Histogram::default(), ((WARM_UP + MEASURED).as_secs_f64() * per_s) as u64);
+        self.load(per_s, total, |due, at| {
+            if due >= WARM_UP {
+                late.record(at.saturating_sub(due).as_micros() as u64);
+            }
+        })?;
+        Ok(late)
+    }
+
+    /// Has rows copied, and tells when each was due and when it arrived.
+    fn load(&mut self, per_s: f64, total: u64, tell: impl FnMut(Duration, Duration)) -> Result<(), Failure> {
+        let Self { job, producer, arriving, rows } = self;
+        let (begun, stop) = (Instant::now(), AtomicBool::new(false));
+        thread::scope(|scope| {
+            let load = scope.spawn(|| write(producer, rows, per_s, total, begun, &stop));
+            let arrived = arrive(arriving, job, total, begun, tell);
+            stop.store(true, Ordering::Relaxed);
+            let written = load.join().map_err(|_| Failure::job("the thread that writes rows has ended"))?;
+            written.map_err(Failure::job).and(arrived)
+        })
+    }
+}
+
+/// Some of a topic's rows.
+pub(super) fn some_rows(topic: &Topic) -> Result<Vec<Vec<u8>>, Failure> {
+    let (consumer, begun) = (open(topic)?, Instant::now());
+    let mut rows = Vec::new();
+    while rows.is_empty() {
+        if begun.elapsed() > PATIENCE {
+            return Err(Failure::job(format!("nothing can be read from topic `{}`", topic.name)));
+        }
+        next(&consumer, |row, _| rows.push(row.to_vec()))?;
+    }
+    Ok(rows)
+}
+
+/// Writes so many rows, each when it is due.
+fn write(
+    producer: &mut Producer,
+    rows: &[Vec<u8>],
+    per_s: f64,
+    total: u64,
+    begun: Instant,
+    stop: &AtomicBool,
+) -> Result<(), Error> {
+    let (mut written, mut row, mut partition) = (0, Vec::new(), 0);
+    while written < total && !stop.load(Ordering::Relaxed) {
+        let step = Instant::now();
+        let end = total.min(written + STEP_ROWS).min(due_at(step.duration_since(begun), per_s));
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        partition = (partition + 1) % producer.partitions();
+        for number in written..end {
+            stamp(&rows[number as usize % rows.len()], due(number, per_s), &mut row);
+            producer.push(partition, now.as_millis() as i64, (None, Some(&row)), &[])?;
+        }
+        producer.send()?;
+        // Whoever is behind does not wait.
+        if end - written < STEP_ROWS {
+            thread::sleep(STEP.saturating_sub(step.elapsed()));
+        }
+        written = end;
+    }
+    producer.flush()
+}
+
+/// When a row is due.
+fn due(row: u64, per_s: f64) -> Duration {
+    Duration::from_secs_f64(row as f64 / per_s)
+}
+
+/// How many rows are due then.
+fn due_at(time: Duration, per_s: f64) -> u64 {
+    ((time.as_secs_f64() * per_s) as u64).saturating_add(1)
+}
+
+/// A row with the time when it was due.
+fn stamp(row: &[u8], due: Duration, into: &mut Vec<u8>) {
+    into.clear();
+    into.extend_from_slice(row.strip_suffix(b"}").unwrap_or(row));
+    into.extend_from_slice(DUE);
+    // Into memory it does not fail.
+    let _ = write!(into, "{}}}", due.as_micros());
+}
+
+/// That time, as the job has written it.
+fn stamped(row: &[u8]) -> Option<Duration> {
+    let digits = row.strip_suffix(b"}")?;
+    let start = digits.iter().rposition(|byte| !byte.is_ascii_digit())? + 1;
+    digits[..start].ends_with(DUE).then_some(())?;
+    Some(Duration::from_micros(std::str::from_utf8(&digits[start..]).ok()?.parse().ok()?))
+}
+
+/// Waits until so many rows have arrived, and tells of each when it was due and when it arrived.
+fn arrive(
+    consumer: &Consumer,
+    job: &mut Job,
+    total: u64,
+    begun: Instant,
+    mut tell: impl FnMut(Duration, Duration),
+) -> Result<(), Failure> {
+    let (mut arrived, mut is_changed) = (0, false);
+    while arrived < total {
+        check_interrupted()?;
+        job.check()?;
+        if begun.elapsed() > WARM_UP + MEASURED + PATIENCE {
+            let told = format!("the job does not keep up: {arrived} of {total} rows have arrived");
+            return Err(Failure::job(told));
+        }
+        next(consumer, |row, at| {
+            arrived += 1;
+            match stamped(row) {
+                Some(due) => tell(due, at.saturating_duration_since(begun)),
+                None => is_changed = true,
+            }
+        })?;
+        if is_changed {
+            return Err(Failure::job("the job has changed a row, which it should copy"));
+        }
+    }
+    Ok(())
+}
+
+/// Reads a topic from its first row on; whoever opens it is woken.
+fn open(topic: &Topic) -> Result<Consumer, Failure> {
+    let reader = thread::current();
+    let consumer = Consumer::start(topic.settings.clone(), None, move || reader.unpark());
+    let consumer = consumer.map_err(|e| fail("start a thread", &e))?;
+    for partition in 0..topic.partitions {
+        consumer.add(TopicPartition::new(&topic.name, partition), 0);
+    }
+    Ok(consumer)
+}
+
+/// Tells of the rows that are there, with the time when they came; waits for a moment if there are none.
+fn next(consumer: &Consumer, mut tell: impl FnMut(&[u8], Instant)) -> Result<(), Failure> {
+    let fetched = match consumer.event() {
+        Some(Event::Fetched(fetched)) => fetched,
+        Some(Event::Failed(error)) => return Err(Failure::job(error)),
+        Some(_) => return Ok(()),
+        None => {
+            thread::park_timeout(Duration::from_millis(100));
+            return Ok(());
+        }
+    };
+    let at = Instant::now();
+    for batch in batches(&fetched.records) {
+        let batch = batch.map_err(Failure::job)?;
+        let payload = batch.payload().map_err(Failure::job)?;
+        for record in batch.records(&payload) {
+            let record = record.map_err(Failure::job)?;
+            // The first batch may begin before what was asked for.
+            if record.offset >= fetched.offset {
+                tell(record.value.unwrap_or_default(), at);
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_carries_the_time_when_it_was_due() {
+        let mut row = Vec::new();
+        stamp(br#"{"auction":1,"extra":"a"}"#, Duration::from_micros(1500), &mut row);
+        assert_eq!(row, br#"{"auction":1,"extra":"a","due":1500}"#);
+        assert_eq!(stamped(&row), Some(Duration::from_micros(1500)));
+        for changed in [&br#"{"due":null}"#[..], br#"{"a":1,"dew":1500}"#, b"1500}", b""] {
+            assert_eq!(stamped(changed), None);
+        }
+    }
+
+    #[test]
+    fn rows_are_written_when_they_are_due() {
+        assert_eq!(due_at(Duration::ZERO, 1000.0), 1);
+        for row in 0..5000 {
+            let time = due(row, 1000.0) + Duration::from_micros(500);
+            assert_eq!(due_at(time, 1000.0), row + 1);
+        }
+    }
+}

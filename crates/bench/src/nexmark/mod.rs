@@ -1,0 +1,328 @@
+//! `streamkeeper bench`: Nexmark queries over generated events, each in a process of its own, so that CPU time and peak
+//! memory are those of the query.
+//!
+//! - `events`: the tables' rows, as files; `topic`: the same in Kafka
+//! - `engine`: what runs the queries
+//! - `latency`: how late rows are from topic to topic
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde_json::Value;
+use streamkeeper_cli::Failure;
+use streamkeeper_cli::output::numbers::count;
+use tempfile::TempDir;
+
+use self::engine::Engine;
+use self::events::{Kind, Rows};
+use self::latency::Way;
+use self::topic::{Kafka, Topic};
+
+mod engine;
+mod events;
+mod latency;
+mod topic;
+
+/// Not in `queries.sql`: it copies bids from topic to topic, and has to do so in time as well.
+const COPY: &str = "copy";
+
+const DDL: &str = "\
+SET 'table.local-time-zone' = 'UTC';
+SET 'execution.checkpointing.interval' = '10s';
+SET 'execution.checkpointing.dir' = 'file://${CHECKPOINTS}';
+SET 'restart-strategy.type' = 'none';
+CREATE TABLE bid (
+  auction BIGINT, bidder BIGINT, price BIGINT, channel STRING, url STRING, `dateTime` TIMESTAMP(3), extra STRING,
+  WATERMARK FOR `dateTime` AS `dateTime` - INTERVAL '4' SECOND
+) WITH (${bid});
+CREATE TABLE auction (
+  id BIGINT, itemName STRING, description STRING, initialBid BIGINT, reserve BIGINT, `dateTime` TIMESTAMP(3),
+  expires TIMESTAMP(3), seller BIGINT, category BIGINT, extra STRING,
+  WATERMARK FOR `dateTime` AS `dateTime` - INTERVAL '4' SECOND
+) WITH (${auction});
+CREATE TABLE person (
+  id BIGINT, name STRING, emailAddress STRING, creditCard STRING, city STRING, state STRING,
+  `dateTime` TIMESTAMP(3), extra STRING,
+  WATERMARK FOR `dateTime` AS `dateTime` - INTERVAL '4' SECOND
+) WITH (${person});
+";
+
+/// One query of `queries.sql`.
+struct Query {
+    name: &'static str,
+    /// The tables that it reads: a rate counts their rows.
+    tables: Vec<Kind>,
+    /// Million rows per CPU-second that Flink did once, for scale.
+    flink: Option<f64>,
+    /// Its sink and its `INSERT`.
+    statements: &'static str,
+}
+
+/// Reads `queries.sql`: a line `-- NAME (TABLE, …)`, maybe with a rate, and the statements up to the next such line.
+fn queries() -> Vec<Query> {
+    let parse = |text: &'static str| {
+        let (head, statements) = text.split_once('\n')?;
+        let (name, rest) = head.split_once(" (")?;
+        let (tables, flink) = rest.split_once(')')?;
+        let tables = tables.split(", ").map(Kind::from_name).collect::<Option<_>>()?;
+        Some(Query { name, tables, flink: flink.trim().parse().ok(), statements })
+    };
+    include_str!("queries.sql").split("\n-- ").filter_map(parse).collect()
+}
+
+/// What `streamkeeper bench` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Each query reads generated Nexmark events from CSV files and writes to `blackhole`, with a checkpoint every 10 s. CPU is
+that of all threads of the process, memory its peak. Rows are those of the tables that the query reads. `vs Flink` is rows per CPU-second against the figure of Flink
+2.3.0 on a 2-core machine (0.43 M for q0 and so on), not measured in the same run. With $FLINK_HOME set (and a JDK 17 on
+the path) Flink runs each query in the same run, in a local cluster, and the ratio is against that.
+
+With --kafka the queries read topics with the same events as JSON, and Flink needs flink-sql-connector-kafka in its `lib`. Another one, `copy`, writes all
+bids to another topic. Then they come while they are copied: as many as possible, and half as many (or --rate), of which is told by how much
+each is late there. The topics are deleted in the end.")]
+pub(crate) struct BenchArgs {
+    /// Number of bids; for each 46 of them there are 3 auctions and a person.
+    #[arg(long, default_value_t = 10_000_000)]
+    bids: u64,
+    /// Queries to run, such as q0,q5; without it all of them, which need up to 5 GiB of memory.
+    #[arg(long, value_delimiter = ',')]
+    queries: Vec<String>,
+    /// Where the events are generated, or found from an earlier run of the same size.
+    #[arg(long, default_value = "target/nexmark")]
+    data: PathBuf,
+    /// Subtasks per task.
+    #[arg(short, long, default_value_t = 1)]
+    parallelism: u16,
+    /// Read the events from topics of this Kafka, 2.4 or newer.
+    #[arg(long, value_name = "HOST:PORT")]
+    kafka: Option<String>,
+    /// How many rows a second `copy` gets when its latency is measured [default: half of what reaches the other topic of as many as possible].
+    #[arg(long, value_name = "ROWS", requires = "kafka", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// The program to measure, such as another release [default: this one].
+    #[arg(long, value_name = "PATH")]
+    engine: Option<PathBuf>,
+    /// Set a configuration key for each query, in both engines; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = set_statement)]
+    set: Vec<String>,
+}
+
+fn set_statement(pair: &str) -> Result<String, String> {
+    let (key, value) = pair.split_once('=').ok_or("it must be KEY=VALUE")?;
+    Ok(format!("SET '{}' = '{}';\n", key.trim().replace('\'', "''"), value.replace('\'', "''")))
+}
+
+impl BenchArgs {
+    fn wants(&self, query: &str) -> bool {
+        self.queries.is_empty() || self.queries.iter().any(|wanted| wanted == query)
+    }
+}
+
+pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
+    let queries = queries();
+    let names = queries.iter().map(|query| query.name).chain(args.kafka.as_ref().map(|_| COPY));
+    let names: Vec<_> = names.collect();
+    if let Some(unknown) = args.queries.iter().find(|name| !names.contains(&name.as_str())) {
+        return Err(Failure::usage(format!("there is no query `{unknown}`; there are {}", names.join(", "))));
+    }
+    let program = match &args.engine {
+        Some(program) => program.clone(),
+        None => std::env::current_exe().map_err(|e| fail("find this program", &e))?,
+    };
+    let bench = Bench {
+        args,
+        engine: Engine::Streamkeeper(program),
+        flink: std::env::var_os("FLINK_HOME").map(|home| Engine::Flink(home.into())),
+        kafka: args.kafka.as_deref().map(|address| Kafka::new(address, args.parallelism)).transpose()?,
+    };
+    println!(
+        "{:<6} {:>8} {:>8} {:>10} {:>14} {:>10}",
+        "query", "wall s", "CPU s", "peak MiB", "M rows/CPU s", "vs Flink"
+    );
+    let mut topics = Vec::new();
+    for query in queries.iter().filter(|query| args.wants(query.name)) {
+        let tables = query.tables.iter().map(|table| Ok((*table, bench.source(*table, &mut topics)?)));
+        let tables = tables.collect::<Result<Vec<_>, Failure>>()?;
+        let rows = query.tables.iter().map(|table| table.rows(args.bids)).sum();
+        // Flink's figures are of files.
+        let known = query.flink.filter(|_| bench.kafka.is_none());
+        bench.compare(query.name, rows, known, |checkpoints| {
+            script(args, checkpoints, &tables, query.statements)
+        })?;
+    }
+    match &bench.kafka {
+        Some(kafka) if args.wants(COPY) => {
+            bench.source(Kind::Bid, &mut topics)?;
+            let bids = topics.iter().find(|(table, _)| *table == Kind::Bid);
+            bids.map_or(Ok(()), |(_, bids)| bench.copy(kafka, bids))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What runs the queries, and what they read.
+struct Bench<'a> {
+    args: &'a BenchArgs,
+    engine: Engine,
+    flink: Option<Engine>,
+    kafka: Option<Kafka>,
+}
+
+impl Bench<'_> {
+    /// The options of a table with its generated rows; in Kafka, its topic is filled the first time.
+    fn source(&self, table: Kind, topics: &mut Vec<(Kind, Topic)>) -> Result<String, Failure> {
+        if let Some((_, topic)) = topics.iter().find(|(known, _)| *known == table) {
+            return Ok(topic.read_to_end());
+        }
+        let path = prepare(self.args, table)?;
+        let files = format!("'connector' = 'filesystem', 'path' = '{}', 'format' = 'csv'", path.display());
+        let Some(kafka) = &self.kafka else { return Ok(files) };
+        let topic = kafka.topic(table.name())?;
+        eprintln!("Writing {} rows to topic {}", count(table.rows(self.args.bids)), topic.name);
+        let fill = format!(
+            "CREATE TABLE filled WITH ({}) LIKE {name} (EXCLUDING OPTIONS);\nINSERT INTO filled SELECT * FROM {name};\n",
+            topic.written(),
+            name = table.name()
+        );
+        let checkpoints = directory()?;
+        self.engine.run(&script(self.args, checkpoints.path(), &[(table, files)], &fill))?;
+        let options = topic.read_to_end();
+        topics.push((table, topic));
+        Ok(options)
+    }
+
+    /// Runs a script, in Flink as well if that is there, and prints what it has used.
+    fn compare(
+        &self,
+        name: &str,
+        rows: u64,
+        known: Option<f64>,
+        script: impl Fn(&Path) -> String,
+    ) -> Result<(), Failure> {
+        let measure = |engine: &Engine| {
+            let checkpoints = directory()?;
+            Figures::of(&engine.run(&script(checkpoints.path()))?, rows)
+        };
+        let ours = measure(&self.engine)?;
+        let theirs = self.flink.as_ref().map(measure).transpose()?;
+        let reference = theirs.as_ref().map(|figures| figures.rate).or(known);
+        let ratio = reference.map_or_else(|| "-".into(), |rate| format!("{:.1}x", ours.rate / rate));
+        println!("{}", ours.row(name, &ratio));
+        if let Some(theirs) = &theirs {
+            println!("{}", theirs.row("Flink", ""));
+        }
+        Ok(())
+    }
+
+    /// Copies all bids from topic to topic. Then they come while they are copied: as fast as possible, and half as fast, which tells by how much
+    /// they are late.
+    fn copy(&self, kafka: &Kafka, bids: &Topic) -> Result<(), Failure> {
+        let script = |checkpoints: &Path, from: String, to: &Topic| {
+            let statements = format!(
+                "CREATE TABLE due (due BIGINT) WITH ({from}) LIKE bid (EXCLUDING OPTIONS);\n\
+                 CREATE TABLE copied WITH ({}) LIKE due (EXCLUDING OPTIONS);\nINSERT INTO copied SELECT * FROM due;\n",
+                to.written()
+            );
+            script(self.args, checkpoints, &[], &statements)
+        };
+        let rows = self.args.bids;
+        let to = kafka.topic("copies")?;
+        self.compare(COPY, rows, None, |checkpoints| script(checkpoints, bids.read_to_end(), &to))?;
+        drop(to);
+        let some_rows = latency::some_rows(bids)?;
+        println!("\nFrom when a row is due to its arrival in the other topic:");
+        println!("{:<6} {:>10} {:>10} {:>10} {:>10}", "", "rows/s", "p50 ms", "p99 ms", "max ms");
+        for (name, engine) in
+            [(COPY, &self.engine)].into_iter().chain(self.flink.iter().map(|it| ("Flink", it)))
+        {
+            let (from, to, checkpoints) = (kafka.topic("due")?, kafka.topic("late")?, directory()?);
+            let job = engine.start(&script(checkpoints.path(), from.read(), &to))?;
+            let mut way = Way::open(job, (&from, &to), &some_rows)?;
+            let per_s = match self.args.rate {
+                Some(rate) => f64::from(rate),
+                None => way.speed()? / 2.0,
+            };
+            let late = way.lateness(per_s)?;
+            let ms = |us: Option<u64>| us.map_or_else(|| "-".into(), |us| format!("{:.1}", us as f64 / 1e3));
+            let told = [late.quantile(0.5), late.quantile(0.99), late.max()].map(ms);
+            println!("{name:<6} {:>10} {:>10} {:>10} {:>10}", count(per_s as u64), told[0], told[1], told[2]);
+        }
+        Ok(())
+    }
+}
+
+/// What one query used.
+struct Figures {
+    wall_s: f64,
+    cpu_s: f64,
+    peak_mib: f64,
+    /// Million rows per CPU-second.
+    rate: f64,
+}
+
+impl Figures {
+    fn of(report: &Value, rows: u64) -> Result<Self, Failure> {
+        let number = |key: &str| {
+            let value = report.get(key).and_then(Value::as_f64);
+            value.ok_or_else(|| Failure::job(format!("the report has no `{key}`: {report}")))
+        };
+        let (wall_s, cpu_s) = (number("wall_s")?, number("cpu_s")?);
+        let rate = rows as f64 / cpu_s.max(0.01) / 1e6;
+        Ok(Self { wall_s, cpu_s, peak_mib: number("peak_bytes")? / 1048576.0, rate })
+    }
+
+    fn row(&self, name: &str, ratio: &str) -> String {
+        format!(
+            "{name:<6} {:>8.2} {:>8.2} {:>10.0} {:>14.2} {ratio:>10}",
+            self.wall_s, self.cpu_s, self.peak_mib, self.rate
+        )
+    }
+}
+
+/// Generates a table's rows, unless they are there: a marker written last says which they are.
+fn prepare(args: &BenchArgs, table: Kind) -> Result<PathBuf, Failure> {
+    let name = format!("{}-{}", table.name(), args.bids);
+    let (directory, marker) = (args.data.join(&name), args.data.join(format!("{name}.done")));
+    let fail =
+        |e: std::io::Error| Failure::job(format!("cannot generate events in {}: {e}", directory.display()));
+    if !marker.exists() {
+        eprintln!("Generating {} rows in {}", count(table.rows(args.bids)), directory.display());
+        let bytes = Rows::new(table, args.bids, 10_000, 42).write(&directory).map_err(fail)?;
+        std::fs::write(&marker, format!("{bytes}\n")).map_err(fail)?;
+    }
+    directory.canonicalize().map_err(fail)
+}
+
+/// A script on tables with these options; Flink takes it as it is. Checkpoints go to a directory, since Flink's in memory may not be
+/// larger than 5 MiB; and a job that fails is not started again, which would count its work more than once.
+fn script(args: &BenchArgs, checkpoints: &Path, tables: &[(Kind, String)], statements: &str) -> String {
+    let mut ddl = DDL.replace("${CHECKPOINTS}", &checkpoints.display().to_string());
+    for table in Kind::ALL {
+        let options = tables.iter().find(|(known, _)| *known == table).map(|(_, options)| options.as_str());
+        // One that is not read needs no rows.
+        let options = options.unwrap_or("'connector' = 'filesystem', 'path' = '/', 'format' = 'csv'");
+        ddl = ddl.replace(&format!("${{{}}}", table.name()), options);
+    }
+    format!("SET 'parallelism.default' = '{}';\n{ddl}{}{statements}", args.parallelism, args.set.concat())
+}
+
+fn directory() -> Result<TempDir, Failure> {
+    tempfile::tempdir().map_err(|e| fail("create a directory", &e))
+}
+
+fn fail(what: &str, e: &dyn std::fmt::Display) -> Failure {
+    Failure::job(format!("cannot {what}: {e}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_query_of_the_file_is_read() {
+        let text = include_str!("queries.sql");
+        assert_eq!(queries().len(), text.matches("INSERT INTO").count());
+        assert!(queries().iter().all(|query| query.statements.matches("CREATE TABLE").count() == 1));
+    }
+}

@@ -1,0 +1,80 @@
+//! Topics of a benchmark's own, which are gone when it ends.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use streamkeeper_cli::Failure;
+use streamkeeper_kafka::client::Client;
+use streamkeeper_kafka::settings::Settings;
+
+/// Set by Ctrl-C.
+static INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// Brokers that hold topics for as long as they are needed.
+pub(super) struct Kafka {
+    settings: Settings,
+    partitions: i32,
+}
+
+impl Kafka {
+    /// From now on Ctrl-C ends what runs, and leaves time to delete topics.
+    pub(super) fn new(address: &str, partitions: u16) -> Result<Self, Failure> {
+        let properties = BTreeMap::from([("bootstrap.servers".to_owned(), address.to_owned())]);
+        let settings = Settings::from_properties(&properties).map_err(Failure::usage)?;
+        streamkeeper_node::signals::on_end(|| INTERRUPTED.store(true, Ordering::Relaxed))
+            .map_err(|e| super::fail("wait for signals", &e))?;
+        Ok(Self { settings, partitions: partitions.into() })
+    }
+
+    /// A new topic with a partition for each subtask.
+    pub(super) fn topic(&self, what: &str) -> Result<Topic, Failure> {
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let name = format!("streamkeeper-bench-{}-{number}-{what}", std::process::id());
+        Client::new(self.settings.clone()).create_topic(&name, self.partitions).map_err(Failure::job)?;
+        Ok(Topic { name, partitions: self.partitions, settings: self.settings.clone() })
+    }
+}
+
+/// A failure after Ctrl-C.
+pub(super) fn check_interrupted() -> Result<(), Failure> {
+    match INTERRUPTED.load(Ordering::Relaxed) {
+        true => Err(Failure::job("interrupted")),
+        false => Ok(()),
+    }
+}
+
+/// A topic, which is deleted when this is dropped.
+pub(super) struct Topic {
+    pub(super) name: String,
+    pub(super) partitions: i32,
+    pub(super) settings: Settings,
+}
+
+impl Topic {
+    /// The options of a table that writes to it.
+    pub(super) fn written(&self) -> String {
+        let (name, address) = (&self.name, self.settings.bootstrap.join(","));
+        format!(
+            "'connector' = 'kafka', 'properties.bootstrap.servers' = '{address}', 'topic' = '{name}', 'format' = 'json'"
+        )
+    }
+
+    /// The options of a table that reads it from its first row on.
+    pub(super) fn read(&self) -> String {
+        self.written() + ", 'scan.startup.mode' = 'earliest-offset'"
+    }
+
+    /// The same, up to the row that is the last when it begins.
+    pub(super) fn read_to_end(&self) -> String {
+        self.read() + ", 'scan.bounded.mode' = 'latest-offset'"
+    }
+}
+
+impl Drop for Topic {
+    fn drop(&mut self) {
+        if let Err(error) = Client::new(self.settings.clone()).delete_topic(&self.name) {
+            eprintln!("The topic `{}` is left: {error}", self.name);
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! The allocator, and how long it keeps what was freed.
+//!
+//! mimalloc keeps it for a second, which saves page faults. State that goes to disk frees hundreds of MiB in that time, which would come on top of its limit.
+
+use std::ffi::{c_int, c_long};
+
+use streamkeeper_dataflow::spill::memory::when_scarce;
+
+/// `mi_option_purge_delay` of mimalloc.h.
+const PURGE_DELAY: c_int = 15;
+
+/// Long enough for the next batch to get the memory of the last.
+const SCARCE_DELAY_MS: c_long = 50;
+
+// SAFETY: these are the signatures of mimalloc.h. Both check the number of the option, and read or write one word of a static table.
+#[expect(unsafe_code, reason = "the crate mimalloc has no function that sets an option")]
+unsafe extern "C" {
+    safe fn mi_option_get(option: c_int) -> c_long;
+    safe fn mi_option_set(option: c_int, value: c_long);
+}
+
+/// Has freed memory go back to the system soon, once state is short of it.
+pub(crate) fn follow_state() {
+    // MIMALLOC_PURGE_DELAY may ask for less, or with -1 for never.
+    when_scarce(|| mi_option_set(PURGE_DELAY, mi_option_get(PURGE_DELAY).min(SCARCE_DELAY_MS)));
+}
+
+/// Limits glibc's allocator to one arena. It serves only the C library here, but maps 64 MiB of address space
+/// for each of up to eight threads per core. Call this before threads are started.
+pub(crate) fn save_address_space() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        /// From malloc.h.
+        const M_ARENA_MAX: c_int = -8;
+
+        // SAFETY: this is the signature of malloc.h. The function validates its arguments and takes glibc's lock.
+        #[expect(unsafe_code, reason = "the standard library cannot configure the C allocator")]
+        unsafe extern "C" {
+            safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+        }
+        mallopt(M_ARENA_MAX, 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_option_has_this_number_in_the_mimalloc_that_is_linked() {
+        assert_eq!(mi_option_get(PURGE_DELAY), 1000, "no other option has this default");
+    }
+}

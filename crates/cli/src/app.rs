@@ -1,0 +1,200 @@
+//! The top-level command: parses the arguments, sets up the process and dispatches to a subcommand.
+
+use std::io::IsTerminal;
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use streamkeeper_node::address_space::is_address_space_limited;
+
+use crate::commands::{cluster, completion, config, example, keeper, manual, sql, user, zk};
+use crate::output::screen;
+use crate::{Failure, allocator, doctor, flink, help, version};
+
+/// Subcommands that another crate adds to the command line, such as the benchmarks.
+pub trait ExtraCommands: Subcommand {
+    /// Runs the parsed subcommand.
+    fn run(self) -> Result<(), Failure>;
+}
+
+/// A stream processor that speaks Flink SQL.
+#[derive(Parser)]
+#[command(
+    name = "streamkeeper",
+    version = version::text(),
+    after_help = "\
+Examples:
+  streamkeeper sql                              # a shell
+  streamkeeper sql -f examples/flights/delays.sql
+  streamkeeper sql -e \"SELECT city, SUM(fee) FROM 'rides.csv' GROUP BY city\" -o totals.csv
+  streamkeeper sql -f job.sql --set parallelism.default=2 --from-checkpoint checkpoints/
+
+Exit codes: 0 success, 1 a job failed, 2 the statements or options are wrong."
+)]
+struct Cli<X: Subcommand> {
+    #[command(subcommand)]
+    command: Command<X>,
+}
+
+#[derive(Subcommand)]
+enum Command<X: Subcommand> {
+    /// Run SQL statements, from a file or as you type them; each INSERT or statement set is a job, and runs to its end.
+    Sql(sql::SqlArgs),
+    /// Run the example: real departures from New York, their hourly delays, and alerts. Writes its script and data to ./examples.
+    Example,
+    /// Run a whole cluster in one process: keeper, JobManager, TaskManager and REST API.
+    Standalone(cluster::StandaloneArgs),
+    /// Run a JobManager of a cluster; of several, one leads.
+    Jobmanager(cluster::RoleArgs),
+    /// Run a TaskManager of a cluster.
+    Taskmanager(cluster::RoleArgs),
+    /// Submit the jobs of a script to a cluster.
+    Run(cluster::RunArgs),
+    /// Run a script here and on a Flink cluster, and show the first rows that differ.
+    Compare(flink::CompareArgs),
+    /// List the jobs of a cluster.
+    List(cluster::ListArgs),
+    /// Show a job of a cluster: its tasks, where they run, what they have done.
+    Info(cluster::JobArgs),
+    /// Stop a job of a cluster, without a savepoint.
+    Cancel(cluster::CancelArgs),
+    /// Take a savepoint of a job of a cluster, which runs on; or look at one, or delete it.
+    Savepoint(cluster::SavepointArgs),
+    /// End a job of a cluster with a savepoint.
+    Stop(cluster::StopArgs),
+    /// Take a checkpoint of a job of a cluster, now.
+    Checkpoint(cluster::CheckpointArgs),
+    /// Run a job of a cluster again that has failed, from its latest checkpoint.
+    Rerun(cluster::RerunArgs),
+    /// Let a running job of a cluster go on at another parallelism.
+    Rescale(cluster::RescaleArgs),
+    /// Let a running job of a cluster go on with another version of its SQL.
+    Upgrade(cluster::UpgradeArgs),
+    /// Show what has happened in a cluster, and why.
+    Events(cluster::EventsArgs),
+    /// Show what JobManagers and TaskManagers of a cluster have logged.
+    Logs(cluster::LogsArgs),
+    /// Show what is wrong with a cluster, and change what is watched and who is told.
+    Alerts(cluster::AlertsArgs),
+    /// Find, and delete, checkpoints that no job of a cluster needs.
+    Gc(cluster::GcArgs),
+    /// Say what is wrong with a cluster and its ZooKeeper, and what to change.
+    Doctor(doctor::DoctorArgs),
+    #[command(flatten)]
+    Extra(X),
+    /// Print a script that lets a shell complete this command's words.
+    Completion(completion::CompletionArgs),
+    /// Write the pages of `man` for this command into a directory.
+    #[command(hide = true)]
+    Manual(manual::ManualArgs),
+    /// A shell for ZooKeeper servers, with zkCli's commands.
+    Zk(zk::ZkArgs),
+    /// Read and change configuration documents, which jobs follow while they run.
+    Config(config::ConfigArgs),
+    /// Say who may use a cluster's REST API, and as what.
+    User(user::UserArgs),
+    /// Run a ZooKeeper-compatible server.
+    Keeper(keeper::KeeperArgs),
+}
+
+/// Each connection and each file of state needs a descriptor, and many systems begin with 1,024 for the sake of programs that use `select`.
+#[cfg(unix)]
+fn allow_many_files() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let limits = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limits.maximum, ..limits }) {
+        tracing::debug!("the limit of open files stays as it is: {error}");
+    }
+}
+
+#[cfg(not(unix))]
+fn allow_many_files() {}
+
+/// The definition of the command line, with its subcommands grouped under headings in `--help`.
+pub fn command_line<X: ExtraCommands>() -> clap::Command {
+    help::with_grouped_commands(Cli::<X>::command())
+}
+
+/// Runs the command that the process's arguments name, and returns the exit code.
+pub fn main<X: ExtraCommands>() -> ExitCode {
+    explain_panics();
+    let matches = command_line::<X>().get_matches();
+    let command = Cli::<X>::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
+    let server = matches!(
+        command,
+        Command::Keeper(_) | Command::Standalone(_) | Command::Jobmanager(_) | Command::Taskmanager(_)
+    );
+    if server && is_address_space_limited() {
+        allocator::save_address_space();
+    }
+    start_logging(server);
+    allow_many_files();
+    allocator::follow_state();
+    let outcome = match command {
+        Command::Sql(args) => sql::sql(&args),
+        Command::Example => example::run(),
+        Command::Standalone(args) => cluster::standalone(&args),
+        Command::Jobmanager(args) => cluster::job_manager(&args),
+        Command::Taskmanager(args) => cluster::task_manager(&args),
+        Command::Run(args) => cluster::run(&args),
+        Command::Compare(args) => flink::compare(&args),
+        Command::List(args) => cluster::list(&args),
+        Command::Info(args) => cluster::info(&args),
+        Command::Cancel(args) => cluster::cancel(&args),
+        Command::Savepoint(args) => cluster::savepoint(&args),
+        Command::Stop(args) => cluster::stop(&args),
+        Command::Checkpoint(args) => cluster::checkpoint(&args),
+        Command::Rerun(args) => cluster::rerun(&args),
+        Command::Rescale(args) => cluster::rescale(&args),
+        Command::Upgrade(args) => cluster::upgrade(&args),
+        Command::Events(args) => cluster::events(&args),
+        Command::Logs(args) => cluster::logs(&args),
+        Command::Alerts(args) => cluster::alerts(&args),
+        Command::Gc(args) => cluster::gc(&args),
+        Command::Doctor(args) => doctor::doctor(&args),
+        Command::Extra(extra) => extra.run(),
+        Command::Completion(args) => completion::run(&args, Cli::<X>::command()),
+        Command::Manual(args) => manual::run(&args, Cli::<X>::command()),
+        Command::Zk(args) => return zk::run(&args),
+        Command::Config(args) => config::run(&args),
+        Command::User(args) => user::run(&args),
+        Command::Keeper(args) => keeper::run(&args),
+    };
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            // Nothing is left to tell it to when standard error is closed.
+            let _ = std::io::Write::write_all(
+                &mut std::io::stderr(),
+                format!("{}\n", screen::visible(&failure.message)).as_bytes(),
+            );
+            streamkeeper_node::interrupt::end_if_interrupted();
+            ExitCode::from(failure.code)
+        }
+    }
+}
+
+/// Logs to standard error: of a server what happens and when, else only what goes wrong.
+fn start_logging(server: bool) {
+    if server {
+        return streamkeeper_node::logging::start();
+    }
+    let filter = tracing_subscriber::EnvFilter::try_from_env("STREAMKEEPER_LOG")
+        // What a task fails with is said by who starts it again, or by the command in the end.
+        .unwrap_or_else(|_| {
+            tracing_subscriber::EnvFilter::new("warn,streamkeeper_dataflow::executor::deploy=error")
+        });
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| screen::Told);
+    // Colours are for eyes; see no-color.org.
+    let coloured =
+        std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
+    log.with_ansi(coloured).with_target(false).without_time().init();
+}
+
+/// Rust's default panic message says where in our code; a user is told that it is ours to mend.
+fn explain_panics() {
+    let default = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        default(panic);
+        eprintln!("This is a bug in streamkeeper: please report it with the statements that led to it.");
+    }));
+}

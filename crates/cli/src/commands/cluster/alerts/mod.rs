@@ -1,0 +1,380 @@
+//! `streamkeeper alerts`: what is wrong with a cluster, what is watched, and who is told.
+//!
+//! `display`: alerts as people read them; `actions`: what people do about them
+
+mod actions;
+mod display;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::{Map, Value, json};
+
+use self::actions::{ActArgs, SilenceArgs};
+use super::client::Client;
+use super::jobs::{array, number, text};
+use super::{Target, configuration};
+use crate::Failure;
+use crate::output::print;
+
+/// The route.
+const PATH: &str = "/v1/streamkeeper/alerts";
+
+/// What `streamkeeper alerts` is asked to do.
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct AlertsArgs {
+    #[command(subcommand)]
+    command: Option<AlertsCommand>,
+    /// Show as well what only follows from something else.
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Subcommand, Debug)]
+enum AlertsCommand {
+    /// List alerts that last, the rules, and who is told.
+    List {
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Change a rule or a receiver, or replace all settings by a file.
+    Set(Box<SetArgs>),
+    /// Say that you see to alerts: they are told again only when they have ended.
+    #[command(visible_alias = "ack")]
+    Acknowledge(ActArgs),
+    /// Have nobody told of alerts for a time, such as while machines are exchanged.
+    Silence(SilenceArgs),
+    /// End alerts whose cause is mended. One that is not comes back.
+    Resolve(ActArgs),
+    /// Send a message that tells of nothing, and say what came of it.
+    Test {
+        /// Only to this receiver.
+        receiver: Option<String>,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  streamkeeper alerts set job-restarts --threshold 5 --for '30 min'
+  streamkeeper alerts set no-standby --off
+  streamkeeper alerts set chat --webhook-file /etc/streamkeeper/slack-url --shape slack
+  streamkeeper alerts set pager --webhook https://events.pagerduty.com/v2/enqueue --shape pagerduty --key-file /etc/streamkeeper/pagerduty --severity error
+  streamkeeper alerts set mail --email ops@example.com --server smtp.example.com:587 --from cluster@example.com \\
+      --user cluster --password-file /etc/streamkeeper/smtp-password
+  streamkeeper alerts set siren --severity error --command /usr/local/bin/siren --loud
+  streamkeeper alerts set chat --remove
+Files that are named here are read by the JobManagers, on their hosts.")]
+struct SetArgs {
+    /// A rule, as `streamkeeper alerts` lists them; or a receiver, with what it is.
+    #[arg(required_unless_present_any = ["file", "repeat", "settle"])]
+    name: Option<String>,
+    /// Of a rule: from which value on it fires.
+    #[arg(long, value_name = "N")]
+    threshold: Option<f64>,
+    /// Of a rule: how long the condition must hold, or within which time it counts, such as `5 min`.
+    #[arg(long = "for", value_name = "TIME")]
+    time: Option<String>,
+    /// Of a rule: it does not count any more.
+    #[arg(long)]
+    off: bool,
+    /// Of a rule: it counts again.
+    #[arg(long, conflicts_with = "off")]
+    on: bool,
+    /// Of a rule: all is as it comes.
+    #[arg(long, conflicts_with_all = ["off", "on", "threshold", "time"])]
+    reset: bool,
+    /// A receiver that takes messages by HTTP.
+    #[arg(long, value_name = "URL", group = "receiver")]
+    webhook: Option<String>,
+    /// The same, whose address is a secret: a file with it.
+    #[arg(long, value_name = "FILE", group = "receiver")]
+    webhook_file: Option<PathBuf>,
+    /// What the webhook understands.
+    #[arg(long, value_enum)]
+    shape: Option<Shape>,
+    /// A file with PagerDuty's routing key, or with a token for any other webhook.
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// A receiver that gets mail; may be repeated.
+    #[arg(long, value_name = "ADDRESS", group = "receiver", requires_all = ["server", "from"])]
+    email: Vec<String>,
+    /// The mail server.
+    #[arg(long, value_name = "HOST:PORT")]
+    server: Option<String>,
+    /// The mail's sender.
+    #[arg(long, value_name = "ADDRESS")]
+    from: Option<String>,
+    /// How the connection to the mail server is encrypted: after STARTTLS, unless given.
+    #[arg(long, value_enum)]
+    tls: Option<Tls>,
+    /// Who logs in at the mail server.
+    #[arg(long, value_name = "NAME", requires = "password_file")]
+    user: Option<String>,
+    /// A file with the password.
+    #[arg(long, value_name = "FILE", requires = "user")]
+    password_file: Option<PathBuf>,
+    /// A file in PEM of the authorities that are trusted at the receiver's server, in place of the system's.
+    #[arg(long, value_name = "FILE")]
+    authorities: Option<PathBuf>,
+    /// Of a receiver: only what is at least so bad.
+    #[arg(long, value_enum)]
+    severity: Option<Severity>,
+    /// A receiver that is a program, by its absolute path, and its arguments: all that follows.
+    #[arg(long, value_name = "PROGRAM", num_args = 1.., allow_hyphen_values = true, group = "receiver")]
+    command: Vec<String>,
+    /// The receiver is told no more.
+    #[arg(long, conflicts_with = "receiver")]
+    remove: bool,
+    /// How often an alert that lasts is told again; `0 s`: never.
+    #[arg(long, value_name = "TIME")]
+    repeat: Option<String>,
+    /// How long all must be well before an alert has ended.
+    #[arg(long, value_name = "TIME")]
+    settle: Option<String>,
+    /// Replace all settings by this JSON; `-` is standard input.
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["name", "repeat", "settle"])]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(ValueEnum, Debug, Clone, Copy)]
+enum Shape {
+    Json,
+    Slack,
+    Teams,
+    #[value(name = "pagerduty")]
+    PagerDuty,
+    Alertmanager,
+}
+
+#[derive(ValueEnum, Debug, Clone, Copy)]
+enum Tls {
+    Starttls,
+    Always,
+    None,
+}
+
+#[derive(ValueEnum, Debug, Clone, Copy)]
+enum Severity {
+    Warning,
+    Error,
+}
+
+/// What the settings call a value of the command line.
+fn word(value: Option<impl ValueEnum>) -> Value {
+    let value = value.and_then(|value| value.to_possible_value());
+    value.map_or(Value::Null, |value| value.get_name().into())
+}
+
+/// Lists, changes or tries them.
+pub(crate) fn alerts(args: &AlertsArgs) -> Result<(), Failure> {
+    match &args.command {
+        None => list(&args.target, args.all),
+        Some(AlertsCommand::List { target }) => list(target, false),
+        Some(AlertsCommand::Acknowledge(args)) => actions::acknowledge(args),
+        Some(AlertsCommand::Silence(args)) => actions::silence(args),
+        Some(AlertsCommand::Resolve(args)) => actions::resolve(args),
+        Some(AlertsCommand::Set(args)) => set(args),
+        Some(AlertsCommand::Test { receiver, target }) => test(receiver.as_deref(), target),
+    }
+}
+
+fn connect(target: &Target) -> Result<Client, Failure> {
+    Client::new(target, &configuration(&target.set)?)
+}
+
+fn list(target: &Target, all: bool) -> Result<(), Failure> {
+    let told = connect(target)?.get(PATH)?;
+    print(&if target.json { format!("{told}\n") } else { display::as_text(&told, all) })
+}
+
+fn set(args: &SetArgs) -> Result<(), Failure> {
+    let client = connect(&args.target)?;
+    let author = std::env::var("USER").ok();
+    let answer = if let Some(path) = &args.file {
+        let data = crate::commands::config::read(path)?;
+        client.put("/v1/streamkeeper/config/alerts", &json!({ "data": data, "author": author }))?
+    } else {
+        let told = client.get(PATH)?;
+        let is_rule = |name: &String| array(&told, "rules").any(|rule| text(rule, "name") == name);
+        let change = args.change(args.name.as_ref().is_some_and(is_rule))?;
+        client.post(PATH, &json!({ "change": change, "author": author }))?
+    };
+    if args.target.json {
+        return print(&format!("{answer}\n"));
+    }
+    print(&format!("alerts: revision {}\n", number(&answer, "revision")))
+}
+
+/// Where a secret is, for whoever reads it on another host.
+fn secret(path: Option<&Path>) -> Result<Value, Failure> {
+    let Some(path) = path else { return Ok(Value::Null) };
+    let path = std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))?;
+    Ok(json!({ "$secret": { "file": path } }))
+}
+
+impl SetArgs {
+    /// What changes of the settings.
+    fn change(&self, is_rule: bool) -> Result<Value, Failure> {
+        let mut change = Map::new();
+        for (key, value) in [("repeat", &self.repeat), ("settle", &self.settle)] {
+            change.extend(value.as_ref().map(|value| (key.to_owned(), value.as_str().into())));
+        }
+        let Some(name) = &self.name else { return Ok(change.into()) };
+        let receiver = self.receiver()?;
+        let of_rule = self.threshold.is_some() || self.time.is_some() || self.off || self.on || self.reset;
+        match (is_rule, of_rule, receiver.is_some() || self.remove) {
+            (true, true, false) => drop(change.insert("rules".into(), json!({ name: self.rule() }))),
+            (false, false, true) => drop(change.insert("receivers".into(), json!({ name: receiver }))),
+            (true, ..) => {
+                return Err(Failure::usage(format!(
+                    "{name} is a rule: give --threshold, --for, --off, --on or --reset"
+                )));
+            }
+            (false, true, _) => {
+                return Err(Failure::usage(format!(
+                    "there is no rule {name}: `streamkeeper alerts` lists them"
+                )));
+            }
+            (false, false, false) => {
+                let ways = "--webhook, --webhook-file, --email, --command or --remove";
+                return Err(Failure::usage(format!("{name} is no rule; if it is a receiver, give {ways}")));
+            }
+        }
+        Ok(change.into())
+    }
+
+    fn rule(&self) -> Value {
+        if self.reset {
+            return Value::Null;
+        }
+        let mut rule = Map::new();
+        rule.extend(self.threshold.map(|threshold| ("threshold".to_owned(), threshold.into())));
+        rule.extend(self.time.as_ref().map(|time| ("for".to_owned(), time.as_str().into())));
+        if self.on || self.off {
+            rule.insert("enabled".into(), self.on.into());
+        }
+        rule.into()
+    }
+
+    /// The receiver as a whole: what is null replaces what it had before.
+    fn receiver(&self) -> Result<Option<Value>, Failure> {
+        let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        let authorities = json!(self.authorities.as_ref().map(absolute));
+        let url = match &self.webhook {
+            Some(url) => url.as_str().into(),
+            None => secret(self.webhook_file.as_deref())?,
+        };
+        let webhook = || -> Result<Value, Failure> {
+            let key = secret(self.key_file.as_deref())?;
+            Ok(json!({ "url": url, "shape": word(self.shape), "key": key, "authorities": authorities }))
+        };
+        let email = || -> Result<Value, Failure> {
+            let password = secret(self.password_file.as_deref())?;
+            let (server, from, to) = (&self.server, &self.from, &self.email);
+            Ok(json!({
+                "server": server, "tls": word(self.tls), "user": self.user, "password": password, "from": from, "to": to,
+                "authorities": authorities,
+            }))
+        };
+        let (webhook, email, command) = match (url.is_null(), self.email.is_empty(), self.command.is_empty())
+        {
+            (true, true, true) => return Ok(None),
+            (false, ..) => (webhook()?, Value::Null, Value::Null),
+            (_, false, _) => (Value::Null, email()?, Value::Null),
+            _ => (Value::Null, Value::Null, json!(self.command)),
+        };
+        let severity = word(self.severity);
+        Ok(Some(json!({ "webhook": webhook, "email": email, "command": command, "severity": severity })))
+    }
+}
+
+fn test(receiver: Option<&str>, target: &Target) -> Result<(), Failure> {
+    let answer = connect(target)?.post_once(&format!("{PATH}/test"), &json!({ "receiver": receiver }))?;
+    if target.json {
+        print(&format!("{answer}\n"))?;
+    }
+    let tried = || array(&answer, "receivers");
+    let mut lines = String::new();
+    for receiver in tried() {
+        let outcome = receiver["error"]
+            .as_str()
+            .map_or_else(|| "it has the message".into(), |error| format!("failed: {error}"));
+        lines.push_str(&format!("{}: {outcome}\n", text(receiver, "name")));
+    }
+    if !target.json {
+        print(if lines.is_empty() {
+            "There are no receivers: `streamkeeper alerts set --help` shows how to add one.\n"
+        } else {
+            &lines
+        })?;
+    }
+    match tried().filter(|receiver| !receiver["error"].is_null()).count() {
+        0 => Ok(()),
+        failed => Err(Failure::job(format!("{failed} of {} receivers did not get it", tried().count()))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: SetArgs,
+    }
+
+    fn change(line: &str, is_rule: bool) -> Result<Value, String> {
+        let words = std::iter::once("set").chain(line.split(' '));
+        let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
+        line.args.change(is_rule).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn a_line_says_what_changes() {
+        let rule = change("slots --threshold 2 --for 1min --off", true).expect("valid");
+        assert_eq!(
+            rule,
+            json!({ "rules": { "slots": { "threshold": 2.0, "for": "1min", "enabled": false } } })
+        );
+        assert_eq!(change("slots --reset", true), Ok(json!({ "rules": { "slots": null } })));
+        let ops =
+            change("ops --severity error --command /bin/page --loud now", false).expect("valid")["receivers"]
+                ["ops"]
+                .clone();
+        assert_eq!(
+            (&ops["command"], &ops["severity"], &ops["webhook"]),
+            (&json!(["/bin/page", "--loud", "now"]), &json!("error"), &Value::Null)
+        );
+        let chat = change("chat --webhook-file /etc/url --shape pagerduty", false).expect("valid")["receivers"]["chat"].clone();
+        assert_eq!(chat["webhook"]["url"], json!({ "$secret": { "file": "/etc/url" } }));
+        assert_eq!(chat["webhook"]["shape"], "pagerduty");
+        assert_eq!(change("chat --remove", false), Ok(json!({ "receivers": { "chat": null } })));
+        assert_eq!(change("--repeat 1h", false), Ok(json!({ "repeat": "1h" })));
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_refused() {
+        for (line, is_rule, reason) in [
+            ("slots --webhook http://a", true, "is a rule"),
+            ("slots", true, "is a rule"),
+            ("slot --off", false, "no rule slot"),
+            ("ops", false, "--webhook"),
+            ("ops --email a@b", false, "--server"),
+            ("ops --webhook http://a --email a@b", false, "cannot be used with"),
+        ] {
+            let error = change(line, is_rule).expect_err(line);
+            assert!(error.contains(reason), "{line}: {error}");
+        }
+    }
+}

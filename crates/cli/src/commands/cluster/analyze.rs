@@ -1,0 +1,76 @@
+//! `EXPLAIN ANALYZE` in a cluster: its job is watched, and cancelled when it has shown enough.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use streamkeeper_coordination::jobs::JobSpec;
+
+use super::client::Client;
+use super::jobs::{array, number, text};
+use super::submit;
+use crate::Failure;
+use crate::commands::explain_analyze::{ENOUGH, Operator, Task, shown};
+use crate::output::progress::Waiting;
+
+/// How often the cluster is asked, which also tells it that somebody waits.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// Runs the job of this spec, and says what its operators have taken.
+pub(super) fn analyze(
+    client: &Client,
+    spec: &JobSpec,
+    is_interrupted: &dyn Fn() -> bool,
+) -> Result<String, Failure> {
+    let id = submit::submit(client, None, spec)?.0;
+    let waiting = Waiting::for_what("Running", false);
+    let mut began = None;
+    let job = loop {
+        // The cluster ends a query that nobody asks for; this one has no rows.
+        let _ = client.get(&format!("/v1/streamkeeper/jobs/{id}/results?from=0&max-bytes=0"));
+        let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
+        match text(&job, "state") {
+            "FAILED" => return Err(Failure::job(format!("the query failed: {}", text(&job, "error")))),
+            "CANCELED" => return Err(Failure::job("somebody has cancelled the query")),
+            "FINISHED" => break job,
+            "RUNNING" => {}
+            _ => {
+                waiting.say(array(&job, "problems").find_map(Value::as_str).unwrap_or("Starting"));
+                std::thread::sleep(LOOK);
+                continue;
+            }
+        }
+        let began = began.get_or_insert_with(Instant::now);
+        let is_endless = array(&job, "vertices").any(|vertex| vertex["is_unbounded"] == true);
+        if is_interrupted() || (is_endless && began.elapsed() >= ENOUGH) {
+            client.patch(&format!("/jobs/{id}?mode=cancel"))?;
+            break job;
+        }
+        waiting.say("Running");
+        std::thread::sleep(LOOK);
+    };
+    drop(waiting);
+    let took = match number(&job, "ended_ms") {
+        0 => began.map_or(Duration::ZERO, |began| began.elapsed()),
+        ended => Duration::from_millis((ended - number(&job, "started_ms")).max(0).unsigned_abs()),
+    };
+    let operator = |operator: &Value| Operator {
+        does: [text(operator, "does"), text(operator, "name")]
+            .into_iter()
+            .find(|text| !text.is_empty())
+            .unwrap_or_default()
+            .to_owned(),
+        rows_in: number(operator, "rows_in"),
+        rows_out: number(operator, "rows_out"),
+        busy_ms: number(operator, "busy_ms"),
+        state: operator["state_bytes"].as_u64(),
+    };
+    let task = |task: &Value| Task {
+        subtasks: array(task, "subtasks").count(),
+        reads: array(task, "inputs")
+            .map(|input| (number(input, "vertex") as usize, text(input, "exchange").to_owned()))
+            .collect(),
+        operators: array(task, "operators").map(operator).collect(),
+    };
+    let tasks: Vec<Task> = array(&job, "vertices").map(task).collect();
+    Ok(shown(&tasks, took, text(&job, "state") == "FINISHED"))
+}

@@ -1,0 +1,60 @@
+//! Loads a cluster's catalog into a local session, and stores the session's changes, over the REST API.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::json;
+use streamkeeper_coordination::catalog::{CatalogObject, DatabaseContent};
+use streamkeeper_node::sql::catalog::{Loaded, define};
+use streamkeeper_sql::session::Session;
+
+use super::client::Client;
+use crate::Failure;
+
+const PATH: &str = "/v1/streamkeeper/catalog";
+
+#[derive(Deserialize)]
+struct Answer {
+    databases: Vec<DatabaseEntry>,
+    objects: Vec<ObjectEntry>,
+    problems: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct DatabaseEntry {
+    database: String,
+    content: DatabaseContent,
+    version: i32,
+}
+
+#[derive(Deserialize)]
+struct ObjectEntry {
+    database: String,
+    object: String,
+    content: CatalogObject,
+    version: i32,
+}
+
+/// Puts the cluster's tables and views into a session, in the place of those that it had.
+pub(super) fn load(client: &Client, session: &mut Session) -> Result<Loaded, Failure> {
+    let answer: Answer = serde_json::from_value(client.get(PATH)?)
+        .map_err(|e| Failure::job(format!("the JobManager's catalog cannot be read: {e}")))?;
+    for (object, reason) in &answer.problems {
+        tracing::warn!("catalog/{object} in ZooKeeper is ignored: {reason}");
+    }
+    let databases = answer.databases.into_iter().map(|entry| (entry.database, entry.content, entry.version));
+    let objects = answer
+        .objects
+        .into_iter()
+        .map(|entry| ((entry.database, entry.object), entry.content, entry.version));
+    Ok(define(databases, objects, session))
+}
+
+/// Writes what the session has changed since, in one transaction.
+pub(super) fn store(loaded: &Loaded, client: &Client, session: &Session) -> Result<(), Failure> {
+    let changes = loaded.changes_in(session);
+    if changes.is_empty() {
+        return Ok(());
+    }
+    client.post_once(PATH, &json!({ "changes": changes })).map(drop)
+}

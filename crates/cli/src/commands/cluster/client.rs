@@ -1,0 +1,246 @@
+//! Requests to the REST API of a cluster, whoever leads it.
+//!
+//! When the leader dies another one takes over within seconds, and jobs run on meanwhile: so does a command. It looks for the leader again, and
+//! repeats its request. Invariant: a request that changes something is sent again only if nobody has received it, or if it does no harm twice.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_net::answer::{Answer, Meaning};
+use streamkeeper_net::blocking::{Method, StatusCode};
+use streamkeeper_net::client::Unanswered;
+
+use super::Target;
+use super::discovery::Way;
+use crate::rest_client::Rest;
+use crate::{Failure, rest_client};
+
+/// How long a request may take.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a request is repeated: longer than it takes to depose a leader whose host is gone.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// After so long it is said what is waited for.
+const SILENCE: Duration = Duration::from_secs(3);
+
+/// Time between two attempts.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Answers are no larger, in bytes.
+const MAX_ANSWER_BYTES: usize = 64 << 20;
+
+/// What came of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Met {
+    /// An answer, or an error that would come again.
+    Answer,
+    /// A JobManager that cannot answer now: nobody leads, or ZooKeeper is away.
+    Unavailable,
+    /// Nobody: the request has not been received.
+    Nobody,
+    /// Silence, or an end in the middle: it may have been received.
+    Silence,
+}
+
+/// Whether a request may be received twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Twice {
+    Harmless,
+    Wrong,
+}
+
+impl Met {
+    fn of(answer: &Result<Answer, Unanswered>) -> Self {
+        match answer {
+            // What a JobManager has failed at is told.
+            Ok(answer) if answer.status == StatusCode::INTERNAL_SERVER_ERROR => Self::Answer,
+            Ok(answer) if matches!(answer.meaning(), Meaning::Again(_)) => Self::Unavailable,
+            Ok(_) => Self::Answer,
+            Err(error) if !error.may_pass() => Self::Answer,
+            Err(error) if error.is_sent => Self::Silence,
+            Err(_) => Self::Nobody,
+        }
+    }
+
+    /// Whether the request is sent again. `expected`: a JobManager is known to have been there.
+    fn is_repeated(self, twice: Twice, expected: bool) -> bool {
+        match self {
+            Self::Answer => false,
+            Self::Unavailable => twice == Twice::Harmless,
+            // An address that was never right is not waited for.
+            Self::Nobody => expected,
+            Self::Silence => expected && twice == Twice::Harmless,
+        }
+    }
+}
+
+/// A way to a cluster.
+#[derive(Clone)]
+pub(crate) struct Client {
+    rest: Rest,
+    way: Way,
+    address: RefCell<String>,
+    /// Whether a JobManager is known to have been there: then it, or another one, is waited for.
+    expected: Cell<bool>,
+    /// Set by a user who does not wait any longer.
+    given_up: Arc<AtomicBool>,
+}
+
+impl Client {
+    /// As this one, and nothing is sent again while the flag is set.
+    pub(super) fn until(self, given_up: Arc<AtomicBool>) -> Self {
+        Self { given_up, ..self }
+    }
+
+    /// The cluster that `target` and the configuration name.
+    pub(super) fn new(target: &Target, config: &Config) -> Result<Self, Failure> {
+        let way = Way::new(target, config);
+        let found = way.find()?;
+        let client = Self::by(way, found.address, config)?;
+        client.expected.set(found.is_named);
+        Ok(client)
+    }
+
+    /// The JobManager at this address.
+    pub(super) fn at(address: String, config: &Config) -> Result<Self, Failure> {
+        Self::by(Way::Fixed(address.clone()), address, config)
+    }
+
+    fn by(way: Way, address: String, config: &Config) -> Result<Self, Failure> {
+        let rest = Rest::new(config, TIMEOUT, MAX_ANSWER_BYTES, Some(&address))?;
+        let (address, expected) = (RefCell::new(address), Cell::new(false));
+        Ok(Self { rest, way, address, expected, given_up: Arc::default() })
+    }
+
+    pub(super) fn get(&self, path: &str) -> Result<Value, Failure> {
+        self.judge(&self.send(Twice::Harmless, Method::GET, path, None)?)
+    }
+
+    /// As [`Self::get`]; `None`: there is no such thing.
+    pub(super) fn find(&self, path: &str) -> Result<Option<Value>, Failure> {
+        let answer = self.send(Twice::Harmless, Method::GET, path, None)?;
+        if answer.status == StatusCode::NOT_FOUND { Ok(None) } else { self.judge(&answer).map(Some) }
+    }
+
+    /// An answer that is no JSON.
+    pub(super) fn bytes(&self, path: &str) -> Result<Vec<u8>, Failure> {
+        let answer = self.send(Twice::Harmless, Method::GET, path, None)?;
+        if answer.status.is_success() {
+            Ok(answer.body.into())
+        } else {
+            self.judge(&answer).map(|_| Vec::new())
+        }
+    }
+
+    /// A PATCH that does no harm twice.
+    pub(super) fn patch(&self, path: &str) -> Result<Value, Failure> {
+        self.judge(&self.send(Twice::Harmless, Method::PATCH, path, None)?)
+    }
+
+    /// A POST that must not be received twice.
+    pub(super) fn post_once(&self, path: &str, body: &Value) -> Result<Value, Failure> {
+        self.judge(&self.send(Twice::Wrong, Method::POST, path, Some(body))?)
+    }
+
+    /// A POST that does no harm twice: its body has the id of what it asks for.
+    pub(super) fn post(&self, path: &str, body: &Value) -> Result<Value, Failure> {
+        self.judge(&self.send(Twice::Harmless, Method::POST, path, Some(body))?)
+    }
+
+    pub(super) fn put(&self, path: &str, body: &Value) -> Result<Value, Failure> {
+        self.judge(&self.send(Twice::Harmless, Method::PUT, path, Some(body))?)
+    }
+
+    /// Sends a request until it is answered, or there is no sense in that any more.
+    pub(super) fn send(
+        &self,
+        twice: Twice,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Answer, Failure> {
+        let mut troubled: Option<Instant> = None;
+        let mut told = false;
+        loop {
+            let answer = self.rest.ask(&self.address.borrow(), &method, path, body);
+            let met = Met::of(&answer);
+            let answer = answer.map_err(|error| self.unreachable(&error));
+            let since = troubled.get_or_insert_with(Instant::now).elapsed();
+            let is_over = since > PATIENCE || self.given_up.load(Ordering::Relaxed);
+            if is_over || !met.is_repeated(twice, self.expected.get()) {
+                self.expected.set(self.expected.get() || answer.is_ok());
+                return answer;
+            }
+            if !told && since > SILENCE {
+                told = true;
+                let why = answer.and_then(|answer| self.judge(&answer)).err();
+                let why = why.map(|failure| failure.message).unwrap_or_default();
+                let why = why.trim_start_matches("error: ");
+                crate::output::screen::tell(&format!("Waiting for a leading JobManager: {why}"));
+            }
+            std::thread::sleep(PAUSE);
+            // Until there is another leader, the old one is as good as any.
+            if let Ok(found) = self.way.find() {
+                self.address.replace(found.address);
+            }
+        }
+    }
+
+    fn unreachable(&self, error: &Unanswered) -> Failure {
+        let address = self.address.borrow();
+        let error = error.reason.to_string();
+        let what_to_do = match error.contains("certificate") {
+            true => "security.ssl.rest.ca or .truststore names whom to trust",
+            false => "name another with -m HOST:PORT",
+        };
+        Failure::job(format!("the JobManager at {address} does not answer: {error}; {what_to_do}"))
+    }
+
+    pub(super) fn judge(&self, answer: &Answer) -> Result<Value, Failure> {
+        let status = answer.status;
+        let value = if answer.body.is_empty() {
+            Value::Null
+        } else {
+            serde_json::from_slice(&answer.body).map_err(|_| {
+                let address = self.address.borrow();
+                Failure::job(format!("what answers at {address} is not a JobManager's REST API"))
+            })?
+        };
+        if status.is_success() {
+            return Ok(value);
+        }
+        let errors: Vec<&str> = match value.get("errors").and_then(Value::as_array) {
+            Some(errors) => errors.iter().filter_map(Value::as_str).collect(),
+            None => Vec::new(),
+        };
+        let mut reason = if errors.is_empty() { status.to_string() } else { errors.join("\n") };
+        if status == StatusCode::UNAUTHORIZED {
+            reason = format!("{reason}\n{}", rest_client::HINT);
+        } else if reason.contains("speaks HTTPS") {
+            reason += " Set security.ssl.rest.enabled to true, or begin the address with https://";
+        }
+        Err(if status.is_client_error() { Failure::usage(reason) } else { Failure::job(reason) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_may_have_been_received_is_sent_again_only_if_that_is_harmless() {
+        let repeated = |met: Met| {
+            [(Twice::Harmless, true), (Twice::Wrong, true), (Twice::Harmless, false)]
+                .map(|(twice, expected)| met.is_repeated(twice, expected))
+        };
+        assert_eq!(repeated(Met::Answer), [false, false, false]);
+        assert_eq!(repeated(Met::Unavailable), [true, false, true]);
+        assert_eq!(repeated(Met::Nobody), [true, true, false]);
+        assert_eq!(repeated(Met::Silence), [true, false, false]);
+    }
+}

@@ -1,0 +1,283 @@
+//! Where a cluster is, for all commands alike.
+//!
+//! - Its REST API: `-m`; else the leader that ZooKeeper names; else `rest.address`; else this machine.
+//! - Its ZooKeeper, and its place there: what is named for the command; else that of the JobManager of `-m`; else that of the configuration; else that
+//!   of the JobManager at `rest.address` or on this machine, which is how a `standalone` is found.
+//!
+//! Invariants: where a JobManager is, it is asked, so that its users' roles count. ZooKeeper itself is asked for what it keeps only if it is named for
+//! the command, or if no JobManager of the configured cluster lives; and by commands that are about ZooKeeper. What ZooKeeper says of the leader wins
+//! over `rest.address`, which a Flink configuration always has and which names one JobManager of several.
+
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use serde_json::Value;
+use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE};
+use streamkeeper_coordination::{Cluster, Error};
+use streamkeeper_dataflow::config::{
+    CLUSTER_ID, Config, ZOOKEEPER_ACL, ZOOKEEPER_DIGEST, ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT,
+    is_of_zookeeper_client,
+};
+use streamkeeper_zookeeper::{ZooKeeper, block_on};
+
+use super::client::Client;
+use super::{Target, configuration};
+use crate::Failure;
+
+/// A ZooKeeper that answers does so within milliseconds. After so long somebody else is asked as well.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Where a JobManager's REST API is unless anything says otherwise.
+const DEFAULT: &str = "localhost:8081";
+
+/// How the leader is found, once and again.
+#[derive(Clone)]
+pub(super) enum Way {
+    /// A JobManager that has been named. One that does not lead forwards what it is asked.
+    Fixed(String),
+    /// The leader that ZooKeeper names.
+    ZooKeeper(Box<ClusterConfig>),
+}
+
+impl Way {
+    /// What the options and the configuration say.
+    pub(super) fn new(target: &Target, config: &Config) -> Self {
+        match &target.jobmanager {
+            Some(address) => Self::Fixed(address.clone()),
+            None => Self::of(config),
+        }
+    }
+
+    fn of(config: &Config) -> Self {
+        let cluster = ClusterConfig::new(config.clone());
+        match cluster.quorum() {
+            Some(_) => Self::ZooKeeper(Box::new(cluster)),
+            None => Self::Fixed(cluster.rest_address().unwrap_or_else(|| DEFAULT.into())),
+        }
+    }
+
+    /// Where the leader is now, as far as anybody knows.
+    pub(super) fn find(&self) -> Result<Found, Failure> {
+        let unsure = |address| Ok(Found { address, is_named: false });
+        let cluster = match self {
+            Self::Fixed(address) => return unsure(address.clone()),
+            Self::ZooKeeper(cluster) => cluster,
+        };
+        let Some(named) = leader_or_none(cluster) else {
+            let address = cluster.rest_address().unwrap_or_else(|| DEFAULT.into());
+            tracing::warn!("ZooKeeper does not answer; asking {address} (rest.address) instead");
+            return unsure(address);
+        };
+        match (named, cluster.rest_address()) {
+            (Ok(Some(address)), _) => Ok(Found { address, is_named: true }),
+            (Ok(None), _) => Err(Failure::job(
+                "ZooKeeper names no leading JobManager with a REST API: start one, or use -m HOST:PORT; one that runs says there \
+                 why it does not lead",
+            )),
+            // Jobs run on without ZooKeeper, and can be looked at.
+            (Err(error), Some(address)) => {
+                tracing::warn!("{error}; asking {address} (rest.address) instead");
+                unsure(address)
+            }
+            (Err(error), None) => Err(Failure::job(error)),
+        }
+    }
+}
+
+/// A JobManager's REST API.
+pub(super) struct Found {
+    pub(super) address: String,
+    /// ZooKeeper has named it as the leader's: when it does not answer, there will be another one.
+    pub(super) is_named: bool,
+}
+
+/// What ZooKeeper says. `None`: it has not answered for a while, and a JobManager is where the configuration says, which can be asked instead.
+fn leader_or_none(cluster: &ClusterConfig) -> Option<streamkeeper_cluster::Result<Option<String>>> {
+    let (tell, told) = mpsc::channel();
+    let asked = cluster.clone();
+    let ask = move || drop(tell.send(leader(&asked)));
+    if std::thread::Builder::new().name("find-leader".into()).spawn(ask).is_err() {
+        return Some(leader(cluster));
+    }
+    if let Ok(said) = told.recv_timeout(PATIENCE) {
+        return Some(said);
+    }
+    let addresses = cluster.rest_address().and_then(|address| address.to_socket_addrs().ok());
+    if addresses.into_iter().flatten().any(|address| TcpStream::connect_timeout(&address, PATIENCE).is_ok()) {
+        return None;
+    }
+    Some(told.recv().unwrap_or_else(|_| leader(cluster)))
+}
+
+/// The REST API of the leader that ZooKeeper names.
+fn leader(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Option<String>> {
+    let layout = cluster.layout()?;
+    let zookeeper = block_on(ZooKeeper::connect(cluster.zookeeper()?))?;
+    let found = block_on(Cluster::at(zookeeper.clone(), layout).watch_leader());
+    let found = found.map(|followed| followed.peek().as_ref().clone());
+    streamkeeper_node::live_config::close(&zookeeper);
+    Ok(found?.map(|leader| leader.rest_address).filter(|address| !address.is_empty()))
+}
+
+/// Who is asked for what a cluster keeps.
+pub(super) enum Asked {
+    JobManager(Box<Client>),
+    /// The one of this configuration.
+    ZooKeeper(Box<Config>),
+}
+
+/// Finds him. `servers`: ZooKeeper is named for this command.
+pub(super) fn whom_to_ask(servers: Option<&str>, target: &Target) -> Result<Asked, Failure> {
+    let config = configuration(&target.set)?;
+    if servers.is_some() {
+        return Ok(Asked::ZooKeeper(Box::new(zookeeper(config, servers, None)?)));
+    }
+    if let Way::ZooKeeper(cluster) = Way::new(target, &config)
+        && nobody_lives(&cluster)
+    {
+        return Ok(Asked::ZooKeeper(Box::new(config)));
+    }
+    let client = Client::new(target, &config)?;
+    if target.jobmanager.is_none() && config.get(ZOOKEEPER_QUORUM).is_none() {
+        client.get("/v1/streamkeeper/leader").map_err(|failure| none_is_given(&failure.message))?;
+    }
+    Ok(Asked::JobManager(Box::new(client)))
+}
+
+/// Whether ZooKeeper says that no JobManager of the cluster lives. When it does not answer, the JobManagers are asked all the same.
+fn nobody_lives(cluster: &ClusterConfig) -> bool {
+    let look = || {
+        let zookeeper = block_on(ZooKeeper::connect(cluster.zookeeper().ok()?)).ok()?;
+        let found = block_on(Cluster::at(zookeeper.clone(), cluster.layout().ok()?).candidates());
+        streamkeeper_node::live_config::close(&zookeeper);
+        match found {
+            Ok(found) => Some(found.is_empty()),
+            // There has never been one.
+            Err(Error::ZooKeeper(streamkeeper_zookeeper::Error::NoNode { .. })) => Some(true),
+            Err(_) => None,
+        }
+    };
+    look().unwrap_or(false)
+}
+
+/// The REST API of the cluster that the configuration names.
+pub(crate) fn rest_address(config: &Config) -> Result<String, Failure> {
+    Ok(Way::of(config).find()?.address)
+}
+
+/// The configuration with the ZooKeeper of the cluster that is meant, for commands that ask it themselves. `servers`: it is named.
+///
+/// # Errors
+/// When nothing names one. Then the message says what was tried. And when one has to log in there, and how is not said.
+pub(crate) fn zookeeper(
+    config: Config,
+    servers: Option<&str>,
+    jobmanager: Option<&str>,
+) -> Result<Config, Failure> {
+    let (config, place) = zookeeper_and_login(config, servers, jobmanager)?;
+    let is_for_logins = config.get(ZOOKEEPER_ACL).is_some_and(|acl| acl.eq_ignore_ascii_case("creator"));
+    match place.filter(|_| is_for_logins && config.get(ZOOKEEPER_DIGEST).is_none()) {
+        // Another server must not choose the file whose content it is then told.
+        Some(place) => Err(Failure::usage(format!(
+            "what the cluster keeps in ZooKeeper is for those who log in: add --set {ZOOKEEPER_DIGEST}={place}, where its JobManager finds the \
+             login, or set that in streamkeeper.yaml"
+        ))),
+        None => Ok(config),
+    }
+}
+
+/// The same, whether one can log in there or not; and where the JobManager that was asked finds its login.
+pub(crate) fn zookeeper_and_login(
+    mut config: Config,
+    servers: Option<&str>,
+    jobmanager: Option<&str>,
+) -> Result<(Config, Option<String>), Failure> {
+    if let Some(servers) = servers {
+        config.set(ZOOKEEPER_QUORUM, servers).map_err(Failure::usage)?;
+        return Ok((config, None));
+    }
+    let cluster = ClusterConfig::new(config.clone());
+    if jobmanager.is_none() && cluster.quorum().is_some() {
+        return Ok((config, None));
+    }
+    let address = jobmanager.map(str::to_owned).or_else(|| cluster.rest_address());
+    let address = address.unwrap_or_else(|| DEFAULT.into());
+    let known = Client::at(address.clone(), &config)?.get("/jobmanager/config");
+    let place = known.as_ref().ok().and_then(|entries| entry(entries, ZOOKEEPER_DIGEST)).map(str::to_owned);
+    let known = known.map(|entries| of_job_manager(config, &entries, jobmanager.is_some()));
+    let reason = match known {
+        Ok(Some(config)) => return Ok((config, place)),
+        Ok(None) => format!("the JobManager at {address} does not say which one it uses"),
+        Err(failure) => failure.message,
+    };
+    Err(none_is_given(&reason))
+}
+
+/// Nothing says where the cluster is, and where it would be otherwise there is none, for this reason.
+pub(super) fn none_is_given(reason: &str) -> Failure {
+    let reason = reason.trim_start_matches("error: ");
+    Failure::usage(format!(
+        "no ZooKeeper is given: set {ZOOKEEPER_QUORUM} to host:port,host:port, in streamkeeper.yaml or by --set ({reason})"
+    ))
+}
+
+/// A key of a JobManager's configuration.
+fn entry<'a>(entries: &'a Value, key: &str) -> Option<&'a str> {
+    entries.as_array()?.iter().find(|entry| entry["key"] == key)?["value"].as_str()
+}
+
+/// Takes over where a JobManager's cluster is in ZooKeeper, as its configuration says. `named`: it is that cluster, whatever is configured here.
+fn of_job_manager(mut config: Config, entries: &Value, named: bool) -> Option<Config> {
+    let said = |key| entry(entries, key);
+    said(ZOOKEEPER_QUORUM)?;
+    for key in [ZOOKEEPER_QUORUM, ZOOKEEPER_ROOT, CLUSTER_ID, ZOOKEEPER_ACL] {
+        if !named && key != ZOOKEEPER_QUORUM && config.entries().contains_key(key) {
+            continue;
+        }
+        match said(key) {
+            Some(value) => drop(config.set(key, value).ok()?),
+            None => config.reset(Some(key)),
+        }
+    }
+    // A cluster with a keeper of its own says nothing of the way there.
+    let is_of_client = |key: &str| key != ZOOKEEPER_DIGEST && is_of_zookeeper_client(key);
+    if !entries.as_array()?.iter().any(|entry| entry["key"].as_str().is_some_and(is_of_client)) {
+        config.reset_zookeeper_client();
+    }
+    config.reset(Some(HA_TYPE));
+    config.reset(Some("high-availability"));
+    Some(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_job_manager_says_where_its_cluster_is() {
+        let mut here = Config::with_keys(streamkeeper_cluster::config::KEYS);
+        here.set(CLUSTER_ID, "/mine").expect("valid");
+        here.set(HA_TYPE, "none").expect("valid");
+        here.set("zookeeper.client.secure", "true").expect("valid");
+        let entry = |key: &str, value: &str| json!({ "key": key, "value": value });
+        let entries =
+            json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(ZOOKEEPER_ROOT, "/root"), entry("x", "y")]);
+        let place = |named| {
+            let config = of_job_manager(here.clone(), &entries, named).expect("it says so");
+            let place = ClusterConfig::new(config.clone()).layout().expect("valid").base().to_owned();
+            (ClusterConfig::new(config).quorum().map(str::to_owned), place)
+        };
+        assert_eq!(place(false), (Some("a:1".into()), "/root/mine".into()));
+        assert_eq!(place(true), (Some("a:1".into()), "/root/default".into()));
+        let is_secure = |said: &str| {
+            let entries = json!([entry(ZOOKEEPER_QUORUM, "a:1"), entry(said, "true")]);
+            let config = of_job_manager(here.clone(), &entries, false).expect("it says so");
+            config.get("zookeeper.client.secure") == Some("true")
+        };
+        assert!(is_secure("zookeeper.client.secure") && !is_secure("x"));
+        assert!(of_job_manager(here, &json!([]), true).is_none());
+    }
+}

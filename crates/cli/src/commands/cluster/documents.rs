@@ -1,0 +1,188 @@
+//! Configuration documents, as `streamkeeper config` reads and writes them.
+//!
+//! Invariant: both ways do and say the same.
+
+use serde_json::{Value, json};
+use streamkeeper_cluster::documents::{Change, write};
+use streamkeeper_coordination::Error;
+use streamkeeper_coordination::config::document::VERSION;
+use streamkeeper_coordination::config::store::ConfigStore;
+use streamkeeper_coordination::config::{Document, Scope};
+use streamkeeper_net::blocking::{Method, StatusCode};
+use streamkeeper_net::form::encoded;
+use streamkeeper_node::live_config;
+use streamkeeper_zookeeper::block_on;
+
+use super::Target;
+use super::client::{Client, Twice};
+use super::discovery::{self, Asked};
+use super::jobs::{array, text};
+use crate::Failure;
+use crate::commands::config::failure;
+
+/// The route.
+const PATH: &str = "/v1/streamkeeper/config";
+
+/// Where the documents of a cluster are.
+pub(crate) enum Documents {
+    Rest(Box<Client>),
+    ZooKeeper(ConfigStore),
+}
+
+/// One of a list.
+pub(crate) struct Listed {
+    pub(crate) scope: Scope,
+    /// Without its content.
+    pub(crate) in_force: Option<Document>,
+    /// Why what stands in the znode is not in force.
+    pub(crate) problem: Option<String>,
+}
+
+impl Documents {
+    /// Those of the cluster that is meant. `servers`: its ZooKeeper is named for this command.
+    pub(crate) fn open(servers: Option<&str>, target: &Target) -> Result<Self, Failure> {
+        let config = match discovery::whom_to_ask(servers, target)? {
+            Asked::JobManager(client) => return Ok(Self::Rest(client)),
+            Asked::ZooKeeper(config) => config,
+        };
+        let store = live_config::connect(&config).map_err(Failure::live_config)?;
+        block_on(store.sync()).map_err(failure)?;
+        Ok(Self::ZooKeeper(store))
+    }
+
+    /// The revision in force, and why the znode's content is not if it is another.
+    pub(crate) fn in_force(&self, scope: &Scope) -> Result<(Document, Option<String>), Failure> {
+        match self {
+            Self::Rest(client) => {
+                let found = ask(client, Method::GET, &path(PATH, scope), None)?;
+                Ok((document(&found), found["problem"].as_str().map(str::to_owned)))
+            }
+            Self::ZooKeeper(store) => {
+                let followed = block_on(store.find(scope)).map_err(failure)?.followed();
+                let none = || failure(Error::NotFound(format!("there is no {scope}")));
+                let problem = followed.problem().map(str::to_owned);
+                followed.in_force().cloned().map(|document| (document, problem)).ok_or_else(none)
+            }
+        }
+    }
+
+    /// One revision.
+    pub(crate) fn revision(&self, scope: &Scope, revision: u64) -> Result<Document, Failure> {
+        match self {
+            Self::Rest(client) => {
+                let path = format!("{}?revision={revision}", path(PATH, scope));
+                ask(client, Method::GET, &path, None).map(|found| document(&found))
+            }
+            Self::ZooKeeper(store) => block_on(store.revision(scope, revision)).map_err(failure),
+        }
+    }
+
+    /// The newest revisions, the newest first, so many at most. Those that a JobManager tells of come without their content.
+    pub(crate) fn history(&self, scope: &Scope, limit: usize) -> Result<Vec<Document>, Failure> {
+        match self {
+            Self::Rest(client) => {
+                let found = ask(client, Method::GET, &path("/v1/streamkeeper/config-history", scope), None)?;
+                Ok(array(&found, "revisions").take(limit).map(document).collect())
+            }
+            Self::ZooKeeper(store) => {
+                let history = block_on(store.history(scope, limit)).map_err(failure)?;
+                match history.is_empty() {
+                    true => Err(failure(Error::NotFound(format!("there is no {scope}")))),
+                    false => Ok(history),
+                }
+            }
+        }
+    }
+
+    /// All documents, in order.
+    pub(crate) fn list(&self) -> Result<Vec<Listed>, Failure> {
+        let client = match self {
+            Self::Rest(client) => client,
+            Self::ZooKeeper(store) => {
+                let listed = |scope: Scope| {
+                    let followed = block_on(store.find(&scope)).map_err(failure)?.followed();
+                    let problem = followed.problem().map(str::to_owned);
+                    Ok(Listed { scope, in_force: followed.in_force().cloned(), problem })
+                };
+                return block_on(store.list()).map_err(failure)?.into_iter().map(listed).collect();
+            }
+        };
+        let found = ask(client, Method::GET, PATH, None)?;
+        if found.get("in_force").is_none() {
+            return Err(Failure::job(
+                "the JobManager is of an older version: ask ZooKeeper, by --zookeeper SERVERS",
+            ));
+        }
+        let listed = |found: &Value| {
+            let scope = Scope::parse(text(found, "scope")).map_err(failure)?;
+            let in_force = found.get("revision").map(|_| document(found));
+            Ok(Listed { scope, in_force, problem: found["problem"].as_str().map(str::to_owned) })
+        };
+        array(&found, "in_force").map(listed).collect()
+    }
+
+    /// Writes the next revision; gives it without its content, and what is to be said of it.
+    pub(crate) fn write(&self, scope: &Scope, change: Change) -> Result<(Document, Option<String>), Failure> {
+        match self {
+            Self::Rest(client) => {
+                let written = ask(client, Method::PUT, &path(PATH, scope), Some(&json!(change)))?;
+                Ok((document(&written), written["warning"].as_str().map(str::to_owned)))
+            }
+            Self::ZooKeeper(store) => {
+                let author = change.author.clone().unwrap_or_default();
+                let written = write(store, scope, change, author).map_err(failure)?;
+                Ok((written.document, written.warning))
+            }
+        }
+    }
+
+    /// Ends a session with ZooKeeper.
+    pub(crate) fn close(self) {
+        if let Self::ZooKeeper(store) = self {
+            live_config::close(store.zookeeper());
+        }
+    }
+}
+
+/// A document's name may have any characters but slashes.
+fn path(route: &str, scope: &Scope) -> String {
+    let names: Vec<String> =
+        scope.to_string().split('/').map(|name| encoded(name).replace('+', "%20")).collect();
+    format!("{route}/{}", names.join("/"))
+}
+
+/// What a JobManager tells of a revision.
+fn document(told: &Value) -> Document {
+    Document {
+        v: VERSION,
+        revision: told["revision"].as_u64().unwrap_or_default(),
+        author: text(told, "author").to_owned(),
+        time: text(told, "time").to_owned(),
+        comment: text(told, "comment").to_owned(),
+        schema: told.get("schema").filter(|schema| !schema.is_null()).cloned(),
+        data: told.get("data").cloned().unwrap_or_default(),
+    }
+}
+
+fn ask(client: &Client, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
+    // Sent again, a change that expects a revision would be refused for its own sake.
+    let expects = body.is_some_and(|body| !body["expected_revision"].is_null());
+    let answer = client.send(if expects { Twice::Wrong } else { Twice::Harmless }, method, path, body)?;
+    client.judge(&answer).map_err(|failure| match answer.status {
+        // What was found there, not what was asked for.
+        StatusCode::NOT_FOUND | StatusCode::CONFLICT => Failure { code: 1, ..failure },
+        _ => failure,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_documents_are_parts_of_paths() {
+        let scope = Scope::parse("job/a b?c%ü").expect("a scope");
+        assert_eq!(path(PATH, &scope), "/v1/streamkeeper/config/job/a%20b%3Fc%25%C3%BC");
+        assert_eq!(path(PATH, &Scope::Cluster), "/v1/streamkeeper/config/cluster");
+    }
+}

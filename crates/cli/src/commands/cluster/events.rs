@@ -1,0 +1,176 @@
+//! `streamkeeper events`: what has happened in a cluster, and why.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::Value;
+
+use super::client::Client;
+use super::time_argument::since;
+use super::{Target, configuration, job_ids};
+use crate::Failure;
+use crate::output::print;
+
+/// How often it is asked for more.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Events of the time before the latest one are asked for again, since those of another JobManager may come later: milliseconds.
+const OVERLAP_MS: i64 = 5_000;
+
+/// Events that are known to have been printed.
+const MAX_PRINTED: usize = 16_384;
+
+/// What `streamkeeper events` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Each JobManager keeps a journal of what it did and saw; the one that is asked asks the others, and merges them by time. What a
+JobManager saw that is gone now is not there: its file is on its host (env.log.dir, jobmanager-N.events.jsonl).
+
+Examples:
+  streamkeeper events
+  streamkeeper events 26b91b04 --since 2h
+  streamkeeper events --follow --json")]
+pub(crate) struct EventsArgs {
+    /// Only events of this job: its id, or as many of its first digits as tell it from others.
+    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    job: Option<String>,
+    /// Go on printing what happens.
+    #[arg(short, long)]
+    follow: bool,
+    /// Not before this: 90s, 15m, 2h or 3d ago, or a time in UTC such as 2026-11-25T01:30:00.
+    #[arg(long, value_name = "WHEN")]
+    since: Option<String>,
+    /// The latest N.
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
+    limit: u32,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Prints them.
+pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let job = args.job.as_deref().map(|beginning| job(&client, beginning)).transpose()?;
+    let mut since = args.since.as_deref().map(since).transpose()?;
+    let mut limit = args.limit;
+    let mut printed = BTreeSet::new();
+    let mut begun = false;
+    let mut floor = i64::MIN;
+    loop {
+        let answer = match client.get(&path(job.as_deref(), since, limit)) {
+            // The leader may change while it is followed.
+            Err(failure) if begun && failure.code == 1 => {
+                tracing::warn!("{}", failure.message);
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+            other => other?,
+        };
+        if !begun && !args.target.json {
+            for missing in answer["missing"].as_array().into_iter().flatten() {
+                let jobmanager = missing["jobmanager"].as_str().unwrap_or("others");
+                let reason = missing["reason"].as_str().unwrap_or_default();
+                tracing::warn!("the journal of {jobmanager} is missing: {reason}");
+            }
+            if !args.follow && answer["events"].as_array().is_none_or(Vec::is_empty) {
+                return print("No events.\n");
+            }
+            print(HEAD)?;
+        }
+        if !args.follow && args.target.json {
+            return print(&format!("{answer}\n"));
+        }
+        for event in answer["events"].as_array().into_iter().flatten() {
+            let key = (
+                event["time_ms"].as_i64().unwrap_or_default(),
+                event["jobmanager"].as_str().unwrap_or_default().to_owned(),
+                event["seq"].as_u64().unwrap_or_default(),
+            );
+            if !begun && floor == i64::MIN {
+                // What is before the latest N was not asked for.
+                floor = key.0;
+            }
+            since = since.max(Some(key.0 - OVERLAP_MS));
+            if key.0 >= floor && printed.insert(key) {
+                print(&if args.target.json { format!("{event}\n") } else { line(event) })?;
+            }
+        }
+        if !args.follow {
+            return Ok(());
+        }
+        while printed.len() > MAX_PRINTED {
+            printed.pop_first();
+        }
+        (begun, limit) = (true, FOLLOWED);
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// As many are asked for at once while they are followed: all that a JobManager has in memory.
+const FOLLOWED: u32 = 4_096;
+
+fn path(job: Option<&str>, since: Option<i64>, limit: u32) -> String {
+    let job = job.map(|job| format!("&job={job}")).unwrap_or_default();
+    let since = since.map(|since| format!("&since={since}")).unwrap_or_default();
+    format!("/v1/streamkeeper/events?limit={limit}{job}{since}")
+}
+
+/// The job whose id begins so: one that the cluster knows, or of which there are events.
+fn job(client: &Client, beginning: &str) -> Result<String, Failure> {
+    if let Some(job) = client.find_job(beginning)? {
+        return Ok(job);
+    }
+    let answer = client.get(&path(None, None, FOLLOWED))?;
+    let of = |event: &Value| event["job"].as_str().map(str::to_owned);
+    let jobs: BTreeSet<String> = answer["events"].as_array().into_iter().flatten().filter_map(of).collect();
+    let jobs = jobs.into_iter().map(|id| (id, String::new(), String::new()));
+    job_ids::one(beginning, jobs)?.ok_or_else(|| job_ids::none(beginning))
+}
+
+const HEAD: &str = "TIME (UTC)               EPOCH  EVENT                     JOB       WHAT\n";
+
+/// An event as a line, with a second one for who did it and why.
+fn line(event: &Value) -> String {
+    let text = |key: &str| event[key].as_str().unwrap_or_default();
+    let time = chrono::DateTime::from_timestamp_millis(event["time_ms"].as_i64().unwrap_or_default());
+    let time = time.map_or_else(String::new, |time| time.format("%Y-%m-%d %H:%M:%S%.3f").to_string());
+    let epoch =
+        event["epoch"].as_u64().filter(|epoch| *epoch > 0).map_or_else(|| "-".into(), |e| e.to_string());
+    let job = text("job").get(..8).unwrap_or("-");
+    let mut what = [text("subject"), text("reason")]
+        .iter()
+        .filter(|t| !t.is_empty())
+        .copied()
+        .collect::<Vec<_>>()
+        .join(": ");
+    let actor = match text("actor") {
+        "" => text("jobmanager"),
+        actor => actor,
+    };
+    if what.is_empty() {
+        what.push('-');
+    }
+    let line = format!("{time}  {epoch:>5}  {:24}  {job:8}  {what} [{actor}]", text("kind"));
+    line.replace('\n', " ") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_event_is_a_line() {
+        let event = json!({
+            "seq": 4, "time_ms": 1_764_000_000_123i64, "epoch": 2, "jobmanager": "jobmanager-1", "kind": "job-restarting",
+            "job": "26b91b04e029bb63134ba1cb05e9feb0", "subject": "hourly", "reason": "a\nb",
+        });
+        assert_eq!(
+            line(&event),
+            "2025-11-24 16:00:00.123      2  job-restarting            26b91b04  hourly: a b [jobmanager-1]\n"
+        );
+        assert!(line(&json!({})).contains("  -  "));
+    }
+}

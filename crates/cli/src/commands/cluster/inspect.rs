@@ -1,0 +1,163 @@
+//! `streamkeeper savepoint inspect`: what a savepoint or checkpoint consists of, read from its files alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::json;
+use streamkeeper_connectors::encode::TextForm;
+use streamkeeper_dataflow::checkpoint::manifest::Manifest;
+use streamkeeper_dataflow::element::BarrierKind;
+use streamkeeper_dataflow::job::open;
+use streamkeeper_files::path::is_remote;
+
+use super::configuration;
+use super::state_rows::print_rows;
+use crate::Failure;
+use crate::output::print;
+use crate::output::results::grid::table;
+
+/// What `streamkeeper savepoint inspect` is asked to do.
+#[derive(Args, Debug)]
+pub(crate) struct InspectArgs {
+    /// The directory of a savepoint, a `chk-N` directory, or a checkpoint directory (its latest).
+    #[arg(value_name = "PATH")]
+    path: PathBuf,
+    /// Print JSON, which also has the parts of each state.
+    #[arg(long)]
+    json: bool,
+    /// Print the rows of an operator's state as CSV, or with --json an object a line. OPERATOR is its id or the beginning of it, or a part of
+    /// its task's name.
+    #[arg(long, value_name = "OPERATOR")]
+    rows: Option<String>,
+    /// Which state, where the operator has several.
+    #[arg(long, value_name = "NAME", requires = "rows")]
+    state: Option<String>,
+}
+
+/// The pieces of one state of one operator.
+#[derive(Default)]
+struct State {
+    kind: String,
+    fingerprint: String,
+    /// Of each piece: key groups, rows and bytes.
+    parts: Vec<((u16, u16), Option<u64>, u64)>,
+}
+
+impl State {
+    /// `None`: they were not counted, as in checkpoints of earlier versions.
+    fn rows(&self) -> Option<u64> {
+        self.parts.iter().map(|(_, rows, _)| *rows).sum()
+    }
+
+    /// The first and the last; `None`: it is not kept by key.
+    fn key_groups(&self) -> Option<(u16, u16)> {
+        let groups = self.parts.iter().map(|(groups, ..)| *groups).filter(|_| self.kind == "keyed");
+        groups.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.parts.iter().map(|(.., bytes)| bytes).sum()
+    }
+}
+
+/// Shows a savepoint. Every checksum is checked, or with `--rows` those of what is printed.
+pub(crate) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
+    if is_remote(&args.path) {
+        // For the settings of S3.
+        configuration(&[])?;
+    }
+    let (storage, manifest) = open(&args.path).map_err(Failure::usage)?;
+    if let Some(operator) = &args.rows {
+        let form = if args.json { TextForm::Json } else { TextForm::Csv };
+        return print_rows(&storage, &manifest, operator, args.state.as_deref(), form);
+    }
+    storage.parts(&manifest, |_| true).try_for_each(|part| part.map(drop)).map_err(Failure::usage)?;
+    let mut states: BTreeMap<(String, String), State> = BTreeMap::new();
+    for entry in &manifest.states {
+        let state = states.entry((entry.uid.clone(), entry.name.clone())).or_default();
+        state.kind = format!("{:?}", entry.kind).to_lowercase();
+        state.fingerprint.clone_from(&entry.fingerprint);
+        state.parts.push((entry.key_groups, entry.rows, entry.length));
+    }
+    for state in states.values_mut() {
+        state.parts.sort_unstable();
+    }
+    print(&if args.json { format!("{}\n", as_json(&manifest, &states)) } else { as_text(&manifest, &states) })
+}
+
+fn kind(kind: BarrierKind) -> &'static str {
+    match kind {
+        BarrierKind::Savepoint => "savepoint",
+        BarrierKind::Stop { drain: false } => "savepoint with which the job ended",
+        BarrierKind::Stop { drain: true } => "savepoint with which the job ended, drained",
+        BarrierKind::Checkpoint | BarrierKind::Reconfigure | BarrierKind::Rescale => "checkpoint",
+        BarrierKind::Final => "last checkpoint",
+    }
+}
+
+fn as_json(manifest: &Manifest, states: &BTreeMap<(String, String), State>) -> serde_json::Value {
+    let state = |((uid, name), state): (&(String, String), &State)| {
+        let parts = state.parts.iter().map(|(groups, rows, bytes)| {
+            json!({ "key_groups": [groups.0, groups.1], "rows": rows, "bytes": bytes })
+        });
+        json!({
+            "operator": uid,
+            "task": manifest.names.get(uid),
+            "state": name,
+            "kind": state.kind,
+            "type": state.fingerprint,
+            "rows": state.rows(),
+            "bytes": state.bytes(),
+            "parts": parts.collect::<Vec<_>>(),
+        })
+    };
+    json!({
+        "job": manifest.job,
+        "lineage": manifest.lineage,
+        "checkpoint": manifest.checkpoint,
+        "kind": kind(manifest.kind),
+        "timestamp_ms": manifest.timestamp_ms,
+        "max_parallelism": manifest.max_parallelism,
+        "operators": manifest.operators,
+        "finished": manifest.finished,
+        "states": states.iter().map(state).collect::<Vec<_>>(),
+    })
+}
+
+fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), State>) -> String {
+    let taken = chrono::DateTime::from_timestamp_millis(manifest.timestamp_ms)
+        .map_or_else(|| "-".into(), |time| time.format("%Y-%m-%d %H:%M:%S").to_string());
+    let bytes: u64 = states.values().map(State::bytes).sum();
+    let mut text = format!(
+        "{} {} of job {}, taken {taken} (UTC)\n{} operators, {} states, {bytes} bytes, {} key groups\n",
+        kind(manifest.kind),
+        manifest.checkpoint,
+        manifest.job,
+        manifest.operators.len(),
+        states.len(),
+        manifest.max_parallelism,
+    );
+    let columns = ["operator", "state", "kind", "key groups", "rows", "bytes"].map(str::to_owned);
+    let number = |rows: Option<u64>| rows.map_or_else(|| "-".to_owned(), |rows| rows.to_string());
+    let mut lines = Vec::new();
+    for ((uid, name), state) in states {
+        let groups = state.key_groups().map_or_else(|| "-".into(), |(first, last)| format!("{first}-{last}"));
+        let (rows, bytes) = (number(state.rows()), state.bytes().to_string());
+        lines.push(vec![uid.clone(), name.clone(), state.kind.clone(), groups, rows, bytes]);
+    }
+    text.push_str(&table(&columns, &lines));
+    if manifest.states.iter().any(|entry| entry.layer > 0) {
+        text.push_str(
+            "It is in layers: rows that have changed since an earlier checkpoint are counted in each layer. A savepoint has each once\n",
+        );
+    }
+    let operators: BTreeSet<&String> = states.keys().map(|(uid, _)| uid).collect();
+    for uid in operators {
+        let states = || states.iter().filter(|((of, _), _)| of == uid).map(|(_, state)| state);
+        let (rows, bytes) = (states().map(State::rows).sum(), states().map(State::bytes).sum::<u64>());
+        let task = manifest.names.get(uid).map_or("", String::as_str);
+        text.push_str(&format!("{uid}  {} rows, {bytes} bytes: {task}\n", number(rows)));
+    }
+    text
+}

@@ -1,0 +1,80 @@
+//! What a job of a cluster prints (`'connector' = 'print'`), for whoever waits for its end.
+//!
+//! Invariant: lines are whole, and those of one TaskManager are in order. Lines that could not be fetched in time are missing, and that is said.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use streamkeeper_cluster::logs::printed_by;
+
+use super::client::Client;
+use super::jobs::{array, ended, number, text};
+use crate::Failure;
+use crate::output::progress::Waiting;
+use crate::output::{print, print_as_it_is};
+
+/// Pause between two looks at a job that goes on.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The lines of one job.
+pub(super) struct Printed {
+    ending: String,
+    /// By TaskManager: how far its file was read, and what stands there after the last line's end.
+    read: BTreeMap<String, (i64, Vec<u8>)>,
+    looked: Option<Instant>,
+}
+
+impl Printed {
+    /// None yet.
+    pub(super) fn new(job: &str) -> Self {
+        Self { ending: format!(".{}", printed_by(job)), read: BTreeMap::new(), looked: None }
+    }
+
+    /// Prints what is new, of all TaskManagers that have or had tasks of the job, as `/v1/streamkeeper/jobs/ID` tells.
+    pub(super) fn show(&mut self, client: &Client, job: &Value, waiting: &Waiting) -> Result<(), Failure> {
+        if !ended(text(job, "state")) && self.looked.is_some_and(|at| at.elapsed() < PAUSE) {
+            return Ok(());
+        }
+        self.looked = Some(Instant::now());
+        for subtask in array(job, "vertices").flat_map(|vertex| array(vertex, "subtasks")) {
+            let worker = text(subtask, "taskmanager");
+            if !worker.is_empty() && !self.read.contains_key(worker) {
+                self.read.insert(worker.to_owned(), (0, Vec::new()));
+            }
+        }
+        for (worker, (offset, rest)) in &mut self.read {
+            // One that is gone is asked no more by anybody.
+            let Ok(Some(listed)) = client.find(&format!("/taskmanagers/{worker}/logs")) else { continue };
+            let Some(file) = array(&listed, "logs").find(|file| text(file, "name").ends_with(&self.ending))
+            else {
+                continue;
+            };
+            let (name, size) = (text(file, "name"), number(file, "size"));
+            if size < *offset {
+                crate::output::screen::tell(&format!(
+                    "{worker} prints faster than its lines can be fetched: some are missing here"
+                ));
+                (*offset, *rest) = (0, Vec::new());
+            }
+            while *offset < size {
+                let Ok(bytes) = client.bytes(&format!("/taskmanagers/{worker}/logs/{name}?from={offset}"))
+                else {
+                    break;
+                };
+                if bytes.is_empty() {
+                    break;
+                }
+                *offset += i64::try_from(bytes.len()).unwrap_or(i64::MAX);
+                rest.extend_from_slice(&bytes);
+                let end = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+                let lines: Vec<u8> = rest.drain(..end).collect();
+                let lines = String::from_utf8_lossy(&lines);
+                let print = if std::io::stdout().is_terminal() { print } else { print_as_it_is };
+                waiting.beside(|| print(&lines))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,295 @@
+//! `streamkeeper list`, `info` and `cancel`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::Value;
+use streamkeeper_connectors::slots::Slot;
+use streamkeeper_node::timestamp::time;
+use streamkeeper_text::one_line;
+
+use super::client::Client;
+use super::{Target, configuration, tables};
+use crate::Failure;
+use crate::doctor::slots_of;
+use crate::output::numbers::size;
+use crate::output::print;
+
+/// What `streamkeeper list` is asked to do.
+#[derive(Args, Debug)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    target: Target,
+    /// Only jobs that have not ended.
+    #[arg(short, long)]
+    running: bool,
+}
+
+/// The job that is meant.
+#[derive(Args, Debug)]
+pub(crate) struct JobArgs {
+    /// The job's id, or as many of its first digits as tell it from others.
+    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    job: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) fn text<'a>(value: &'a Value, key: &str) -> &'a str {
+    value.get(key).and_then(Value::as_str).unwrap_or_default()
+}
+
+pub(super) fn number(value: &Value, key: &str) -> i64 {
+    value.get(key).and_then(Value::as_i64).unwrap_or_default()
+}
+
+pub(super) fn ended(state: &str) -> bool {
+    matches!(state, "FINISHED" | "FAILED" | "CANCELED")
+}
+
+/// Lists the jobs.
+pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let mut overview = client.get("/jobs/overview")?;
+    let jobs = overview.get_mut("jobs").and_then(Value::as_array_mut);
+    let jobs = jobs.ok_or_else(|| Failure::job("the JobManager's answer has no jobs"))?;
+    jobs.retain(|job| !args.running || !ended(text(job, "state")));
+    jobs.sort_by_key(|job| (ended(text(job, "state")), number(job, "start-time")));
+    if args.target.json {
+        return print(&format!("{overview}\n"));
+    }
+    if jobs.is_empty() {
+        return print("No jobs.\n");
+    }
+    // An older JobManager does not list them.
+    let known = client.get("/v1/streamkeeper/jobs").unwrap_or_default();
+    let of = |job: &Value| {
+        let problems = array(job, "problems").filter_map(|problem| Some(problem.as_str()?.to_owned()));
+        (text(job, "jobid").to_owned(), problems.collect())
+    };
+    let problems: BTreeMap<String, Vec<String>> = array(&known, "jobs").map(of).collect();
+    let mut lines = format!("{:32}  {:12}  {:19}  {}\n", "JOB", "STATE", "STARTED (UTC)", "NAME");
+    for job in jobs {
+        let (id, state, name) = (text(job, "jid"), text(job, "state"), text(job, "name"));
+        lines.push_str(&format!(
+            "{id:32}  {state:12}  {:19}  {}\n",
+            time(number(job, "start-time")),
+            one_line(name)
+        ));
+        for problem in problems.get(id).into_iter().flatten().filter(|_| !ended(state)) {
+            lines.push_str(&format!("{:32}  problem: {problem}\n", ""));
+        }
+    }
+    let tables = tables::of(&client.get("/v1/streamkeeper/tables").unwrap_or_default());
+    print(&(lines + &tables::listed(&tables)))
+}
+
+/// Shows a job.
+pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let job = client.get(&format!("/v1/streamkeeper/jobs/{}", client.job(&args.job)?))?;
+    if args.target.json {
+        return print(&format!("{job}\n"));
+    }
+    let mut lines = format!(
+        "{}  {}  {}\nsubmitted {}, started {}, ended {} (UTC), restarts {}\n",
+        text(&job, "jobid"),
+        text(&job, "state"),
+        text(&job, "name"),
+        time(number(&job, "submitted_ms")),
+        time(number(&job, "started_ms")),
+        time(number(&job, "ended_ms")),
+        number(&job, "restarts"),
+    );
+    if let Some(error) = job.get("error").and_then(Value::as_str) {
+        lines.push_str(&format!("error: {error}\n"));
+    }
+    for problem in array(&job, "problems").filter_map(Value::as_str) {
+        lines.push_str(&format!("problem: {problem}\n"));
+    }
+    if let Some(failure) = last_failure(&job) {
+        lines.push_str(&format!("{failure}\n"));
+    }
+    for notice in array(&job, "notices") {
+        lines.push_str(&format!("{}\n", said(notice)));
+    }
+    if let Some(upgrade) = job.get("upgrade").filter(|upgrade| !upgrade.is_null()) {
+        let reason = text(upgrade, "reason");
+        let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+        lines.push_str(&format!("upgrade {}  {}{why}\n", text(upgrade, "id"), text(upgrade, "state")));
+    }
+    if let Some(checkpoints) = job.get("checkpoints") {
+        let retained: Vec<String> = array(checkpoints, "retained").map(|id| format!("chk-{id}")).collect();
+        lines.push_str(&format!(
+            "checkpoints: {} completed and {} failed under this leader; {}\n",
+            number(checkpoints, "completed"),
+            number(checkpoints, "failed"),
+            if retained.is_empty() {
+                "none is there".into()
+            } else {
+                format!("there: {}", retained.join(", "))
+            },
+        ));
+        if let Some(line) = checkpoints.get("in_progress").and_then(under_way) {
+            lines.push_str(&line);
+        }
+        for path in array(checkpoints, "paths").filter_map(Value::as_str) {
+            lines.push_str(&format!("  {path}\n"));
+        }
+        for path in array(checkpoints, "kept_paths").filter_map(Value::as_str) {
+            lines.push_str(&format!("  {path} (kept: rows were lost after it)\n"));
+        }
+    }
+    for vertex in array(&job, "vertices") {
+        lines.push_str(&format!("\n{}\n", text(vertex, "name")));
+        for operator in array(vertex, "operators") {
+            lines.push_str(&taken(operator));
+        }
+        for (index, subtask) in array(vertex, "subtasks").enumerate() {
+            let metric = |name: &str| subtask.get("metrics").map_or(0, |metrics| number(metrics, name));
+            lines.push_str(&format!(
+                "  {index:3}  {:12}  attempt {}  {:30}  in {}  out {}\n",
+                text(subtask, "state"),
+                number(subtask, "attempt"),
+                text(subtask, "taskmanager"),
+                metric("numRecordsIn"),
+                metric("numRecordsOut"),
+            ));
+        }
+    }
+    print(&lines)
+}
+
+/// What an operator does, and what it takes.
+fn taken(operator: &Value) -> String {
+    let name = [text(operator, "does"), text(operator, "name")].into_iter().find(|name| !name.is_empty());
+    let (rows_in, rows_out) = (number(operator, "rows_in"), number(operator, "rows_out"));
+    let mut line = format!("    {}: {rows_in} rows in, {rows_out} out", name.unwrap_or_default());
+    if let Some(percent) = operator["busy_percent"].as_f64() {
+        line.push_str(&format!(", {percent:.0} % of the time"));
+    }
+    if let Some(bytes) = operator["state_bytes"].as_u64().filter(|bytes| *bytes > 0) {
+        line.push_str(&format!(", {} of state", size(bytes)));
+    }
+    line + "\n"
+}
+
+/// Why a job that has not ended was started again, or is to be.
+pub(super) fn last_failure(job: &Value) -> Option<String> {
+    let failure =
+        job.get("last_failure").filter(|failure| !failure.is_null() && !ended(text(job, "state")))?;
+    let task = match text(failure, "task") {
+        "" => String::new(),
+        task => {
+            format!("{task} ({}), attempt {}: ", number(failure, "subtask") + 1, number(failure, "attempt"))
+        }
+    };
+    let (at, message) = (time(number(failure, "at_ms")), text(failure, "message"));
+    let next = match number(job, "next_try_ms") {
+        0 => String::new(),
+        at => format!("; the next try comes at {}", time(at)),
+    };
+    Some(format!("failed at {at}: {task}{message}{next}"))
+}
+
+/// Something that a job has told whoever runs it.
+pub(super) fn said(notice: &Value) -> String {
+    let count = |key: &str| notice.get(key).and_then(Value::as_u64).unwrap_or_default();
+    let what = match (text(notice, "kind"), count("rows")) {
+        ("warning" | "held-back", _) => "warning".to_owned(),
+        (_, 0) => "ROWS ARE LOST".to_owned(),
+        (_, rows) => format!("{rows} ROWS ARE LOST"),
+    };
+    let often = match count("times") {
+        ..=1 => String::new(),
+        times => format!(" ({times} times)"),
+    };
+    format!("{what}: {}{often}, last at {}", text(notice, "text"), time(number(notice, "last_ms")))
+}
+
+pub(super) fn array<'a>(value: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
+    value.get(key).and_then(Value::as_array).into_iter().flatten()
+}
+
+/// Why a checkpoint takes long, if it does.
+fn under_way(checkpoint: &Value) -> Option<String> {
+    let seconds = number(checkpoint, "for_ms") as f64 / 1_000.0;
+    if checkpoint.is_null() || seconds < 2.0 {
+        return None;
+    }
+    let subtasks = |name: &str| {
+        let of = |task: &Value| {
+            let numbers: Vec<String> = array(task, "subtasks").map(ToString::to_string).collect();
+            format!("{} ({})", text(task, "task"), numbers.join(", "))
+        };
+        array(checkpoint, name).map(of).collect::<Vec<_>>().join("; ")
+    };
+    let waits = match (subtasks("not_passed"), subtasks("not_written")) {
+        (passed, written) if passed.is_empty() && written.is_empty() => "it is being completed".to_owned(),
+        (passed, written) if passed.is_empty() => format!("state is written of {written}"),
+        (passed, _) => format!("rows are before its barrier at {passed}"),
+    };
+    Some(format!("  {} has taken {seconds:.1} s until now: {waits}\n", number(checkpoint, "id")))
+}
+
+/// What `streamkeeper cancel` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The command ends when the job has. Tasks that hang are left behind after task.cancellation.timeout (3 min); until then their slots are
+taken, and the command says what it waits for. Interrupting it changes nothing.")]
+pub(crate) struct CancelArgs {
+    #[command(flatten)]
+    job: JobArgs,
+    /// Leave without waiting for the job's end.
+    #[arg(short, long)]
+    detached: bool,
+}
+
+/// How often it is looked whether a job has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Waits until a job that was cancelled has ended, and says what it waits for; gives its state.
+fn wait_for_end(client: &Client, id: &str) -> Result<String, Failure> {
+    let mut told = BTreeSet::new();
+    loop {
+        let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
+        let state = text(&job, "state");
+        if ended(state) {
+            return Ok(state.to_owned());
+        }
+        for problem in array(&job, "problems").filter_map(Value::as_str) {
+            // Once, however the seconds in it change.
+            let without_numbers: String = problem.chars().filter(|c| !c.is_ascii_digit()).collect();
+            if told.insert(without_numbers) {
+                crate::output::screen::tell(&format!("Job {id} is being cancelled: {problem}"));
+            }
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Lets a job end.
+pub(crate) fn cancel(CancelArgs { job: args, detached }: &CancelArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let job = client.job(&args.job)?;
+    // Nobody knows the script of a job that has ended.
+    let script = client.get(&format!("/v1/streamkeeper/jobs/{job}/sql"));
+    let answer = client.patch(&format!("/jobs/{job}?mode=cancel"))?;
+    let state = if *detached { "CANCELLING".to_owned() } else { wait_for_end(&client, &job)? };
+    if args.target.json {
+        return print(&format!("{answer}\n"));
+    }
+    let mut lines = match state.as_str() {
+        "CANCELED" => format!("Cancelled job {job}.\n"),
+        "CANCELLING" => format!("Job {job} is being cancelled.\n"),
+        other => format!("Job {job} has ended before it was cancelled: {other}.\n"),
+    };
+    let script = script.as_ref().map_or("", |answer| text(answer, "script"));
+    for (Slot { name, place, drop }, _) in slots_of(script) {
+        lines.push_str(&format!(
+            "Its slot '{name}' stays in {place}, and the server keeps its log for it. If the job does not come back, run there:\n    {drop}\n"
+        ));
+    }
+    print(&lines)
+}

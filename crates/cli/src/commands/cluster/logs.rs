@@ -1,0 +1,343 @@
+//! `streamkeeper logs`: what JobManagers and TaskManagers have logged.
+//!
+//! Lines of several processes are put in order by the times that they begin with, which are those of the processes' own clocks.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::client::Client;
+use super::{Target, configuration, job_ids};
+use crate::Failure;
+use crate::output::print;
+
+/// How often it is asked for more.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Of a line that is looked for, so much is read, in bytes; of one of a job among others, so much.
+const BYTES_A_LINE: u64 = 400;
+
+/// At least so much is read of a log at first.
+const LEAST_BYTES: u64 = 64 << 10;
+
+/// A JobManager sends no more of a log at once, in bytes.
+const MOST_BYTES: u64 = 16 << 20;
+
+/// Where the leader's files are.
+const LEADER: &str = "/jobmanager";
+
+/// What `streamkeeper logs` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  streamkeeper logs                                          the leading JobManager's log
+  streamkeeper logs taskmanager-339ea143 -n 20 --follow      a TaskManager's; the beginning of its id will do
+  streamkeeper logs 26b91b04                                 what the leader and all TaskManagers say of a job
+  streamkeeper logs taskmanager --stdout                     what jobs have printed there
+  streamkeeper logs --local -m HOST:PORT                     of the JobManager at this address, though it does not lead")]
+pub(crate) struct LogsArgs {
+    /// A TaskManager's id, or `jobmanager`; and a job's id, of which alone lines are shown. With a job alone, of all processes. The beginning
+    /// of an id is enough if it tells it from others.
+    #[arg(value_name = "TASKMANAGER|JOB", num_args = 0..=2)]
+    of: Vec<String>,
+    /// The last N lines.
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
+    lines: usize,
+    /// Go on printing what is logged.
+    #[arg(short, long)]
+    follow: bool,
+    /// What was printed to standard output instead.
+    #[arg(long)]
+    stdout: bool,
+    /// The log of the JobManager that is asked, whoever leads.
+    #[arg(long)]
+    local: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// A process whose log is read.
+struct Source {
+    name: String,
+    /// Where its files are.
+    path: String,
+    /// The file that is being written.
+    file: String,
+    /// How far it was read.
+    offset: u64,
+    /// What stands there after the last line's end.
+    rest: Vec<u8>,
+}
+
+impl Source {
+    /// Whether another process is meant when the leader changes.
+    fn is_of_leader(&self) -> bool {
+        self.path == LEADER
+    }
+}
+
+/// A line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Line {
+    time: String,
+    source: usize,
+    text: String,
+}
+
+/// Prints them.
+pub(crate) fn logs(args: &LogsArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let words = args.of.iter().map(|word| whole(&client, word)).collect::<Result<Vec<_>, _>>()?;
+    let (job, process) = asked(&words)?;
+    let mut sources = sources(&client, args, process, job.is_some())?;
+    let prefixed = sources.len() > 1;
+    let mut lines = Vec::new();
+    for (index, source) in sources.iter_mut().enumerate() {
+        let found = begin(&client, source, args, job).and_then(|()| more(&client, source, index));
+        match found {
+            Ok(found) => lines.extend(found),
+            // One of several may be gone just now.
+            Err(failure) if prefixed => tracing::warn!("{}: {}", source.name, failure.message),
+            Err(failure) => return Err(failure),
+        }
+    }
+    let shown = chosen(lines, job, args.lines);
+    show(&shown, &sources, prefixed, args.target.json)?;
+    if !args.follow {
+        return Ok(());
+    }
+    let follows_leader = !args.local && sources.iter().any(Source::is_of_leader);
+    let mut leading = if follows_leader { leader(&client) } else { None };
+    let mut latest = shown.last().map(|line| line.time.clone()).unwrap_or_default();
+    loop {
+        std::thread::sleep(POLL_INTERVAL);
+        let next = if follows_leader { leader(&client) } else { None };
+        let changed = next.is_some() && next != leading;
+        let mut lines = Vec::new();
+        for (index, source) in sources.iter_mut().enumerate() {
+            let anew = changed && source.is_of_leader();
+            if source.file.is_empty() && !anew {
+                continue;
+            }
+            let begun = if anew { begin(&client, source, args, job) } else { Ok(()) };
+            match begun.and_then(|()| more(&client, source, index)) {
+                // What the new leader wrote while the old one was followed is of no interest.
+                Ok(found) => lines.extend(found.into_iter().filter(|line| !anew || line.time > latest)),
+                // It may come back.
+                Err(failure) => tracing::warn!("{}: {}", source.name, failure.message),
+            }
+        }
+        if changed {
+            leading = next;
+        }
+        let shown = chosen(lines, job, usize::MAX);
+        show(&shown, &sources, prefixed, args.target.json)?;
+        if let Some(line) = shown.last().filter(|line| line.time > latest) {
+            latest.clone_from(&line.time);
+        }
+    }
+}
+
+/// Who leads: its log is the one of `jobmanager`.
+fn leader(client: &Client) -> Option<String> {
+    let told = client.get("/v1/streamkeeper/leader").ok()?;
+    told["leader"]["id"].as_str().map(str::to_owned)
+}
+
+/// A word as it is, or the job's id whose beginning it is: a TaskManager's id that begins so comes first.
+fn whole(client: &Client, word: &str) -> Result<String, Failure> {
+    let Ok(beginning) = job_ids::beginning(word) else { return Ok(word.to_owned()) };
+    let known = client.get("/taskmanagers")?;
+    let mut ids = known["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
+    if ids.any(|id| id.starts_with(word)) {
+        return Ok(word.to_owned());
+    }
+    client.job(&beginning)
+}
+
+/// The job and the process that are meant.
+fn asked(words: &[String]) -> Result<(Option<&str>, Option<&str>), Failure> {
+    let is_job = |word: &&String| word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let job = words.iter().find(is_job).map(String::as_str);
+    let process = words.iter().find(|word| !is_job(word)).map(String::as_str);
+    match words.len() - usize::from(job.is_some()) - usize::from(process.is_some()) {
+        0 => Ok((job, process)),
+        _ => Err(Failure::usage(
+            "logs takes one TaskManager (or `jobmanager`) and one job's id of 32 hexadecimal digits",
+        )),
+    }
+}
+
+fn sources(
+    client: &Client,
+    args: &LogsArgs,
+    process: Option<&str>,
+    of_job: bool,
+) -> Result<Vec<Source>, Failure> {
+    let source = |name: &str, path: String| Source {
+        name: name.to_owned(),
+        path,
+        file: String::new(),
+        offset: 0,
+        rest: Vec::new(),
+    };
+    let jobmanager = || source("jobmanager", LEADER.into());
+    if process == Some("jobmanager") || process.is_none() && !of_job {
+        return Ok(vec![jobmanager()]);
+    }
+    let known = client.get("/taskmanagers")?;
+    let ids = known["taskmanagers"].as_array().into_iter().flatten().filter_map(|t| t["id"].as_str());
+    let of = |id: &str| source(id, format!("/taskmanagers/{id}"));
+    let Some(process) = process else {
+        let jobmanagers = if args.local { Vec::new() } else { vec![jobmanager()] };
+        return Ok(jobmanagers.into_iter().chain(ids.map(of)).collect());
+    };
+    let ids: Vec<&str> = ids.filter(|id| id.starts_with(process)).collect();
+    match ids.as_slice() {
+        [id] => Ok(vec![of(id)]),
+        [] => Err(Failure::usage(format!(
+            "there is no TaskManager {process}: `streamkeeper logs jobmanager` shows the leader's log"
+        ))),
+        several => match several.iter().find(|id| **id == process) {
+            Some(id) => Ok(vec![of(id)]),
+            None => {
+                Err(Failure::usage(format!("{process} is the beginning of several: {}", several.join(", "))))
+            }
+        },
+    }
+}
+
+/// Finds the file, and where to begin in it.
+fn begin(client: &Client, source: &mut Source, args: &LogsArgs, job: Option<&str>) -> Result<(), Failure> {
+    let ending = if args.stdout { ".out" } else { ".log" };
+    let local = if args.local { "?local=true" } else { "" };
+    let listed = client.get(&format!("{}/logs{local}", source.path))?;
+    let mut files = listed["logs"].as_array().into_iter().flatten();
+    let found = files.find(|file| file["name"].as_str().is_some_and(|name| name.ends_with(ending)));
+    let Some(found) = found else {
+        let why = format!("{} writes no log file; env.log.dir says where one would be", source.name);
+        return Err(Failure::job(why));
+    };
+    source.rest.clear();
+    source.file = format!("{}/logs/{}", source.path, found["name"].as_str().unwrap_or_default());
+    source.file.push_str(if args.local { "?local=true&from=" } else { "?from=" });
+    let wanted = (args.lines as u64).saturating_mul(BYTES_A_LINE).clamp(LEAST_BYTES, MOST_BYTES);
+    // Lines of a job may be few among others.
+    let wanted = if job.is_some() { MOST_BYTES } else { wanted };
+    let size = found["size"].as_u64().unwrap_or_default();
+    source.offset = size.saturating_sub(wanted);
+    if source.offset > 0 {
+        // What is before the first line's end is half a line.
+        let bytes = client.bytes(&format!("{}{}", source.file, source.offset))?;
+        source.offset += bytes.iter().position(|byte| *byte == b'\n').map_or(0, |end| end as u64 + 1);
+    }
+    Ok(())
+}
+
+/// Whole lines that have been written since.
+fn more(client: &Client, source: &mut Source, index: usize) -> Result<Vec<Line>, Failure> {
+    let bytes = client.bytes(&format!("{}{}", source.file, source.offset))?;
+    if bytes.is_empty() {
+        // A new file may have been begun: then there is less than was read.
+        let again = client.bytes(&format!("{}{}", source.file, source.offset.saturating_sub(1)))?;
+        if again.is_empty() && source.offset > 0 {
+            source.offset = 0;
+            source.rest.clear();
+        }
+        return Ok(Vec::new());
+    }
+    source.offset += bytes.len() as u64;
+    source.rest.extend_from_slice(&bytes);
+    let end = source.rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    let whole: Vec<u8> = source.rest.drain(..end).collect();
+    Ok(String::from_utf8_lossy(&whole)
+        .lines()
+        .map(|text| Line { time: time(text), source: index, text: text.to_owned() })
+        .collect())
+}
+
+/// The time that a line begins with, or has as JSON; empty: it has none.
+fn time(line: &str) -> String {
+    let of_json = || Some(serde_json::from_str::<Value>(line).ok()?["timestamp"].as_str()?.to_owned());
+    let is_time = |word: &str| word.len() >= 20 && word.as_bytes().get(10) == Some(&b'T');
+    match line.split(' ').next() {
+        Some(word) if is_time(word) => word.to_owned(),
+        _ if line.starts_with('{') => of_json().unwrap_or_default(),
+        _ => String::new(),
+    }
+}
+
+/// The last lines, of this job alone if so, in the order of their times.
+fn chosen(mut lines: Vec<Line>, job: Option<&str>, most: usize) -> Vec<Line> {
+    let mut before = String::new();
+    let mut source = usize::MAX;
+    for line in &mut lines {
+        // What has no time of its own belongs to the line before.
+        if line.time.is_empty() && line.source == source {
+            line.time.clone_from(&before);
+        }
+        (source, before) = (line.source, line.time.clone());
+    }
+    lines.retain(|line| job.is_none_or(|job| line.text.contains(job)));
+    lines.sort_by(|a, b| a.time.cmp(&b.time));
+    // A JobManager and a TaskManager in one process have one log.
+    lines.dedup_by(|a, b| a.source != b.source && !a.time.is_empty() && a.text == b.text);
+    lines.split_off(lines.len().saturating_sub(most))
+}
+
+fn show(lines: &[Line], sources: &[Source], prefixed: bool, as_json: bool) -> Result<(), Failure> {
+    for line in lines {
+        let name = sources.get(line.source).map_or("", |source| source.name.as_str());
+        let text = match (as_json, serde_json::from_str::<Value>(&line.text)) {
+            (true, Ok(Value::Object(mut object))) => {
+                object.insert("process".into(), name.into());
+                Value::Object(object).to_string()
+            }
+            (true, _) => json!({ "process": name, "timestamp": line.time, "line": line.text }).to_string(),
+            (false, _) if prefixed => format!("[{name}] {}", line.text),
+            (false, _) => line.text.clone(),
+        };
+        print(&format!("{text}\n"))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(source: usize, text: &str) -> Line {
+        Line { time: time(text), source, text: text.to_owned() }
+    }
+
+    #[test]
+    fn words_are_a_job_or_a_process() {
+        let job = "26b91b04e029bb63134ba1cb05e9feb0".to_owned();
+        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        let told = |list: &[String]| {
+            asked(list).ok().map(|(job, process)| (job.is_some(), process.map(str::to_owned)))
+        };
+        assert_eq!(told(&[]), Some((false, None)));
+        assert_eq!(told(std::slice::from_ref(&job)), Some((true, None)));
+        assert_eq!(told(&["tm-1".into(), job.clone()]), Some((true, Some("tm-1".into()))));
+        assert_eq!(told(&words(&["tm-1", "tm-2"])), None);
+    }
+
+    #[test]
+    fn lines_of_several_processes_are_in_the_order_of_their_times() {
+        let lines = vec![
+            line(0, "2026-11-25T02:47:30.2Z  INFO a: x job=1"),
+            line(0, "  continued"),
+            line(0, "2026-11-25T02:47:32.1Z  INFO a: z job=1"),
+            line(1, "{\"timestamp\":\"2026-11-25T02:47:31.0Z\",\"message\":\"y\",\"job\":\"2\"}"),
+        ];
+        let texts = |lines: Vec<Line>| lines.iter().map(|line| line.text.len()).collect::<Vec<_>>();
+        let all = texts(lines.clone());
+        assert_eq!(texts(chosen(lines.clone(), None, 9)), [all[0], all[1], all[3], all[2]]);
+        assert_eq!(texts(chosen(lines.clone(), None, 2)), [all[3], all[2]]);
+        assert_eq!(texts(chosen(lines.clone(), Some("job=1"), 9)), [all[0], all[2]]);
+        let twice = [lines[0].clone(), Line { source: 1, ..lines[0].clone() }];
+        assert_eq!(chosen(twice.to_vec(), None, 9).len(), 1, "one process with two names");
+    }
+}

@@ -1,0 +1,79 @@
+//! The cluster's commands: its processes, and what is asked of them.
+//!
+//! - `roles`: `standalone`, `jobmanager`, `taskmanager`
+//! - `catalog`: the cluster's tables and views in a session
+//! - `discovery`: where a cluster is; `client`: requests to its REST API; `job_ids`: shortened ones; `submit`: `run`, with `job_output`, what its jobs print; `jobs`: `list`, `info`, `cancel`
+//! - `remote`: a cluster as the SQL shell uses it; `query`: a SELECT there, whose rows are fetched
+//! - `events`: what has happened; `logs`: what processes have logged; `time_argument`: times as users give them
+//! - `documents`: configuration documents
+//! - `alerts`: what is wrong, what is watched, and who is told
+//! - `gc`: checkpoints that no job needs
+//! - `savepoint`: `savepoint`, `stop`, `checkpoint`; `rescale`; `upgrade`; `inspect`: what a savepoint consists of; `state_rows`: the rows in it
+
+mod alerts;
+mod analyze;
+mod catalog;
+mod client;
+mod discovery;
+mod documents;
+mod events;
+mod gc;
+mod inspect;
+pub(crate) mod job_ids;
+mod job_output;
+mod jobs;
+mod logs;
+mod query;
+mod remote;
+mod rerun;
+mod rescale;
+mod roles;
+mod savepoint;
+mod state_rows;
+mod submit;
+pub(crate) mod tables;
+mod time_argument;
+mod upgrade;
+
+use clap::Args;
+
+pub(crate) use self::alerts::{AlertsArgs, alerts};
+pub(crate) use self::discovery::{rest_address, zookeeper, zookeeper_and_login};
+pub(crate) use self::documents::{Documents, Listed};
+pub(crate) use self::events::{EventsArgs, events};
+pub(crate) use self::gc::{GcArgs, gc};
+pub(crate) use self::jobs::{CancelArgs, JobArgs, ListArgs, cancel, info, list};
+pub(crate) use self::logs::{LogsArgs, logs};
+pub(crate) use self::query::Ended;
+pub(crate) use self::remote::Remote;
+pub(crate) use self::rerun::{RerunArgs, rerun};
+pub(crate) use self::rescale::{RescaleArgs, rescale};
+pub(crate) use self::roles::{RoleArgs, StandaloneArgs, job_manager, standalone, task_manager};
+pub(crate) use self::savepoint::{CheckpointArgs, SavepointArgs, StopArgs, checkpoint, savepoint, stop};
+pub(crate) use self::submit::{RunArgs, run};
+pub(crate) use self::upgrade::{UpgradeArgs, upgrade};
+use crate::Failure;
+use streamkeeper_dataflow::config::Config;
+
+/// How a client finds the cluster.
+#[derive(Args, Debug)]
+pub(crate) struct Target {
+    /// The JobManager's REST API as host:port; otherwise that of the leader that ZooKeeper names
+    /// (`high-availability.zookeeper.quorum`), or `rest.address` and `rest.port`, or localhost:8081.
+    #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
+    pub(crate) jobmanager: Option<String>,
+    /// Set a configuration key; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    pub(crate) set: Vec<String>,
+    /// Print JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// The file's keys, then those of `--set`; those of a cluster's processes are known.
+pub(crate) fn configuration(set: &[String]) -> Result<Config, Failure> {
+    crate::configuration::load_configuration_into(
+        streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS),
+        set,
+    )
+}

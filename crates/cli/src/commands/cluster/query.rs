@@ -1,0 +1,179 @@
+//! A SELECT in a cluster: its job is submitted, and its rows are fetched as they come.
+//!
+//! Invariant: the consumer gets each row once, in order. If that cannot be had any more, the query ends with an error: it never has fewer rows, or a
+//! row twice, in silence. The job ends with the query; when this process is killed, the cluster cancels it after a while.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use arrow::array::RecordBatch;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
+use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::batch::Batch;
+
+use super::client::Client;
+use super::submit;
+use crate::Failure;
+
+/// How long it is waited before more rows are asked for: at first when there were none, and at most.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+
+/// How often it is looked whether the query is to be cancelled, while nobody takes its rows.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Within that time the cluster hears so often of a client that fetches nothing just now.
+const HEARTBEATS: u32 = 6;
+
+/// After so long without a task it is said what the job waits for.
+const SILENCE: Duration = Duration::from_secs(3);
+
+/// How a query has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ended {
+    /// All its rows were given.
+    Finished,
+    /// Nobody wanted more.
+    Early,
+}
+
+/// Rows, or why there are none.
+#[derive(Deserialize)]
+struct Answer {
+    state: String,
+    attempt: Option<u32>,
+    batches: Vec<String>,
+    next: u64,
+    ended: bool,
+    error: Option<String>,
+    problems: Vec<String>,
+}
+
+/// Runs a query in the cluster of `client`, and gives its rows to `rows`, until it has ended or `is_over` says that nobody wants more: that is asked
+/// from another thread as well, also while `rows` blocks. After `timeout` the cluster misses its client.
+///
+/// # Errors
+/// When its job cannot be submitted or fails, when its rows cannot be fetched any more, and when `rows` refuses them.
+pub(super) fn select(
+    client: &Client,
+    spec: &JobSpec,
+    timeout: Duration,
+    rows: &dyn RowConsumer,
+    is_over: &(dyn Fn() -> bool + Sync),
+) -> Result<Ended, Failure> {
+    let (job, _) = submit::submit(client, None, spec)?;
+    let query = Query { path: format!("/v1/streamkeeper/jobs/{job}/results"), job, next: AtomicU64::new(0) };
+    let ended = std::thread::scope(|scope| {
+        let (done, is_done) = channel::<()>();
+        let (beside, query) = (client.clone(), &query);
+        let keep = move || {
+            let mut heard = Instant::now();
+            while is_done.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+                // Whoever takes the rows may be blocked for long.
+                if is_over() {
+                    return query.cancel(&beside);
+                }
+                if heard.elapsed() > timeout / HEARTBEATS {
+                    heard = Instant::now();
+                    // The next one may be heard.
+                    let _ = beside.get(&query.path(None, "&max-bytes=0"));
+                }
+            }
+        };
+        let kept = std::thread::Builder::new().name("query-alive".into()).spawn_scoped(scope, keep);
+        kept.map_err(|error| Failure::job(format!("there is no thread for the query: {error}")))?;
+        let ended = query.fetch(client, rows, is_over);
+        drop(done);
+        ended
+    });
+    if !matches!(ended, Ok(Ended::Finished)) {
+        query.cancel(client);
+    }
+    ended
+}
+
+struct Query {
+    job: String,
+    path: String,
+    /// The position of the first batch that was not given yet.
+    next: AtomicU64,
+}
+
+impl Query {
+    fn path(&self, attempt: Option<u32>, more: &str) -> String {
+        let attempt = attempt.map(|attempt| format!("&attempt={attempt}")).unwrap_or_default();
+        format!("{}?from={}{attempt}{more}", self.path, self.next.load(Ordering::Relaxed))
+    }
+
+    /// Lets the job end, if it has not.
+    fn cancel(&self, client: &Client) {
+        let cancelled = client.find(&format!("/jobs/{}/status", self.job)).and_then(|status| {
+            match status.as_ref().and_then(|status| status["status"].as_str()) {
+                None | Some("FINISHED" | "FAILED" | "CANCELED" | "CANCELLING") => Ok(()),
+                Some(_) => client.patch(&format!("/jobs/{}?mode=cancel", self.job)).map(drop),
+            }
+        });
+        if let Err(failure) = cancelled {
+            let reason = failure.message.trim_start_matches("error: ");
+            tracing::warn!("job {} runs until the cluster misses its client: {reason}", self.job);
+        }
+    }
+
+    fn fetch(
+        &self,
+        client: &Client,
+        rows: &dyn RowConsumer,
+        is_over: &(dyn Fn() -> bool + Sync),
+    ) -> Result<Ended, Failure> {
+        let (mut attempt, mut pause) = (None, PAUSE.0);
+        let (began, mut told) = (Instant::now(), false);
+        while !is_over() {
+            let answer: Answer = serde_json::from_value(client.get(&self.path(attempt, ""))?)
+                .map_err(|e| Failure::job(format!("the JobManager's answer has no rows: {e}")))?;
+            for batch in &answer.batches {
+                rows.rows(decode(batch)?).map_err(Failure::job)?;
+            }
+            self.next.store(answer.next, Ordering::Relaxed);
+            attempt = answer.attempt;
+            if answer.ended {
+                // It has finished once it knows that this is known. If nobody answers any more, it is cancelled later on.
+                let _ = client.get(&self.path(attempt, ""));
+                return Ok(Ended::Finished);
+            }
+            match answer.state.as_str() {
+                "FAILED" => {
+                    let why = answer.error.unwrap_or_else(|| "nobody knows why".into());
+                    return Err(Failure::job(format!("the query failed: {why}")));
+                }
+                state @ ("CANCELED" | "FINISHED") if !is_over() => {
+                    let how = if state == "CANCELED" { "cancelled" } else { "stopped" };
+                    return Err(Failure::job(format!(
+                        "the query was {how} before all its rows were fetched"
+                    )));
+                }
+                _ => {}
+            }
+            if !answer.batches.is_empty() {
+                pause = PAUSE.0;
+                continue;
+            }
+            if let (Some(problem), false) = (answer.problems.first(), told || began.elapsed() < SILENCE) {
+                told = true;
+                crate::output::screen::tell(&format!("Waiting: {problem}"));
+            }
+            std::thread::sleep(pause);
+            pause = (pause * 2).min(PAUSE.1);
+        }
+        Ok(Ended::Early)
+    }
+}
+
+fn decode(batch: &str) -> Result<RecordBatch, Failure> {
+    let damaged =
+        |reason: String| Failure::job(format!("the JobManager's answer has damaged rows: {reason}"));
+    let bytes = STANDARD.decode(batch).map_err(|e| damaged(e.to_string()))?;
+    <RecordBatch as Batch>::decode(&bytes).map_err(|e| damaged(e.to_string()))
+}

@@ -1,0 +1,115 @@
+//! A cluster as the SQL shell uses it: its tables and views, its jobs, and where INSERTs go.
+//!
+//! Invariant: the session knows the cluster's tables as they are when a statement begins, and what the statement changes of them is in the
+//! cluster before the next one begins, or in neither.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use serde_json::Value;
+use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_node::sql::job_spec;
+use streamkeeper_node::timestamp::time;
+use streamkeeper_sql::session::{PlannedJob, Session};
+
+use super::analyze::analyze;
+use super::client::Client;
+use super::jobs::{number, text};
+use super::query::{self, Ended};
+use super::submit::Submission;
+use super::{Target, catalog, submit};
+use crate::Failure;
+
+/// A cluster that somebody works with.
+pub(crate) struct Remote {
+    client: Client,
+    /// What relative paths are relative to, here and there.
+    directory: PathBuf,
+}
+
+impl Remote {
+    /// The cluster at this address. `given_up` is set by a user who does not wait for it any longer.
+    pub(crate) fn new(
+        address: &str,
+        session: &mut Session,
+        given_up: Arc<AtomicBool>,
+    ) -> Result<Self, Failure> {
+        let target = Target { jobmanager: Some(address.to_owned()), set: Vec::new(), json: false };
+        let client = Client::new(&target, session.config())?.until(given_up);
+        let directory = std::env::current_dir()
+            .map_err(|e| Failure::job(format!("the current directory cannot be had: {e}")))?;
+        session.set_base_directory(directory.clone());
+        catalog::load(&client, session)?;
+        Ok(Self { client, directory })
+    }
+
+    /// Does something with the session while it has the cluster's tables, and takes over what becomes of them.
+    pub(crate) fn with_catalog<T, E: From<Failure>>(
+        &self,
+        session: &mut Session,
+        execute: impl FnOnce(&mut Session) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let loaded = catalog::load(&self.client, session)?;
+        let done = execute(session)?;
+        catalog::store(&loaded, &self.client, session)?;
+        Ok(done)
+    }
+
+    /// Submits a job to which these statements lead; gives its id.
+    pub(crate) fn submit(
+        &self,
+        job: PlannedJob,
+        statements: Vec<String>,
+        session: &Session,
+    ) -> Result<String, Failure> {
+        let submission = Submission::new(job, statements, session.config(), &self.directory);
+        submission.tell(&self.client, true)?;
+        submit::submit(&self.client, None, &submission.spec).map(|(id, _)| id)
+    }
+
+    /// Runs a query with this text there, and gives its rows to `rows`, until all have come or `is_over` says that nobody wants more. That is asked
+    /// from another thread as well, also while `rows` blocks.
+    pub(crate) fn select(
+        &self,
+        job: PlannedJob,
+        text: &str,
+        session: &Session,
+        rows: &dyn RowConsumer,
+        is_over: &(dyn Fn() -> bool + Sync),
+    ) -> Result<Ended, Failure> {
+        let spec = job_spec::query(job, text, session.config(), &self.directory);
+        query::select(&self.client, &spec, session.config().job().client_timeout, rows, is_over)
+    }
+
+    /// Runs the job of an `EXPLAIN ANALYZE` with this text there, and says what its operators have taken.
+    pub(crate) fn analyze(
+        &self,
+        job: PlannedJob,
+        text: &str,
+        session: &Session,
+        is_over: &dyn Fn() -> bool,
+    ) -> Result<String, Failure> {
+        let mut spec = job_spec::query(job, text, session.config(), &self.directory);
+        spec.configuration.insert("execution.checkpointing.interval".into(), "1 s".into());
+        analyze(&self.client, &spec, is_over)
+    }
+
+    /// Id, name, state and start of each job.
+    pub(crate) fn jobs(&self) -> Result<Vec<[String; 4]>, Failure> {
+        let overview = self.client.get("/jobs/overview")?;
+        let jobs = overview.get("jobs").and_then(Value::as_array);
+        let mut jobs: Vec<&Value> = jobs.into_iter().flatten().collect();
+        jobs.sort_by_key(|job| number(job, "start-time"));
+        let row = |job: &&Value| {
+            let [id, name, state] = ["jid", "name", "state"].map(|key| text(job, key).to_owned());
+            [id, name, state, time(number(job, "start-time"))]
+        };
+        Ok(jobs.iter().map(row).collect())
+    }
+
+    /// Lets a job end.
+    pub(crate) fn cancel(&self, job: &str) -> Result<(), Failure> {
+        self.client.patch(&format!("/jobs/{job}?mode=cancel")).map(drop)
+    }
+}

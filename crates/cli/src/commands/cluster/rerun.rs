@@ -1,0 +1,43 @@
+//! `streamkeeper rerun`: a job that has failed goes on, as another job.
+
+use clap::Args;
+use serde_json::{Value, json};
+use streamkeeper_cluster::JobId;
+
+use super::client::Client;
+use super::{Target, configuration};
+use crate::Failure;
+use crate::output::print;
+
+/// What `streamkeeper rerun` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The job's SQL is submitted again, and begins with the latest checkpoint that the job has left: no row is lost or computed twice. Without a
+checkpoint it begins as it did the first time. It is another job, with its own id. To change the SQL, use `streamkeeper run` with
+--from-savepoint and the checkpoint, which `streamkeeper info` shows.")]
+pub(crate) struct RerunArgs {
+    /// The id of a job that has failed or was cancelled, or as many of its first digits as tell it from others.
+    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    job: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Runs a job again from its latest checkpoint.
+pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let job = client.job(&args.job)?;
+    // With an id of its own it can be asked again when the leader changes.
+    let body = json!({ "id": JobId::random().to_string() });
+    let answer = client.post(&format!("/v1/streamkeeper/jobs/{job}/rerun"), &body)?;
+    if args.target.json {
+        return print(&format!("{answer}\n"));
+    }
+    let id = answer["jobid"].as_str().unwrap_or_default();
+    let from = answer.get("from").and_then(Value::as_str);
+    let from = from.map_or_else(
+        || "It begins anew: there was no checkpoint.".to_owned(),
+        |from| format!("It begins with {from}"),
+    );
+    print(&format!("Job has been submitted with JobID {id}. {from}\n"))
+}

@@ -1,0 +1,95 @@
+//! `streamkeeper rescale`: a running job at another parallelism.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde_json::{Map, Value, json};
+
+use super::client::Client;
+use super::{Target, configuration, savepoint};
+use crate::Failure;
+use crate::output::print;
+use crate::output::progress::Waiting;
+
+/// How often it is looked how far it is.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// After so long it is said what it waits for.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// What `streamkeeper rescale` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The tasks pause behind a checkpoint and go on at the new parallelism. They keep in memory the state that stays with them and read
+only the rest from the checkpoint. It is the same job: no row is lost or computed twice. If there are not enough free slots, the
+job runs on as it is until there are.")]
+pub(crate) struct RescaleArgs {
+    /// The job's id, or as many of its first digits as tell it from others.
+    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    job: String,
+    /// Subtasks per task.
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]
+    parallelism: u32,
+    /// Leave without waiting until it is so.
+    #[arg(short, long)]
+    detached: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Changes the parallelism of a job.
+pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let job = client.job(&args.job)?;
+    let requirements = format!("/jobs/{job}/resource-requirements");
+    let known = client.get(&requirements)?;
+    let bounds = json!({ "parallelism": { "lowerBound": 1, "upperBound": args.parallelism } });
+    let wanted: Map<String, Value> =
+        known.as_object().into_iter().flatten().map(|(vertex, _)| (vertex.clone(), bounds.clone())).collect();
+    let began = Instant::now();
+    client.put(&requirements, &Value::Object(wanted))?;
+    if !args.detached {
+        wait(&client, args, &job, began)?;
+    }
+    if args.target.json {
+        return print(&format!("{}\n", json!({ "jobid": job, "parallelism": args.parallelism })));
+    }
+    let so = if args.detached { "is to run" } else { "runs" };
+    print(&format!("Job {job} {so} at parallelism {}.\n", args.parallelism))
+}
+
+/// Waits until the job runs at the parallelism that was asked for.
+fn wait(client: &Client, args: &RescaleArgs, id: &str, began: Instant) -> Result<(), Failure> {
+    let mut told = false;
+    let waiting = Waiting::for_what("Rescaling", args.target.json);
+    loop {
+        let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
+        match job.get("state").and_then(Value::as_str).unwrap_or_default() {
+            state @ ("FINISHED" | "CANCELED" | "FAILED") => {
+                return Err(Failure::job(format!("job {id} has ended meanwhile: {state}")));
+            }
+            _ if runs_at(&job, args.parallelism) => return Ok(()),
+            _ => {}
+        }
+        if !told && began.elapsed() > PATIENCE {
+            told = true;
+            let problem = job["problems"].as_array().and_then(|problems| problems.first()?.as_str());
+            let waits = problem.unwrap_or("it waits for its checkpoint");
+            let waits = &format!("Job {id}: {waits}. Interrupting this changes nothing.");
+            // On standard error: it is no result.
+            if waiting.is_shown() { waiting.say(waits) } else { eprintln!("{waits}") }
+        }
+        savepoint::show_progress(client, &format!("/jobs/{id}"), &waiting);
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn runs_at(job: &Value, parallelism: u32) -> bool {
+    let vertices = || job.get("vertices").and_then(Value::as_array).into_iter().flatten();
+    let subtasks =
+        || vertices().flat_map(|v| v.get("subtasks").and_then(Value::as_array).into_iter().flatten());
+    let begun = |s: &Value| matches!(s.get("state").and_then(Value::as_str), Some("RUNNING" | "FINISHED"));
+    job.get("parallelism").and_then(Value::as_u64) == Some(u64::from(parallelism))
+        && subtasks().next().is_some()
+        && subtasks().all(begun)
+}

@@ -1,0 +1,297 @@
+//! `streamkeeper savepoint`, `stop` and `checkpoint`: asked of a running job, and waited for.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::config::{foreign_scheme, without_scheme};
+
+use super::client::Client;
+use super::inspect::{InspectArgs, inspect};
+use super::{Target, configuration};
+use crate::Failure;
+use crate::output::print;
+use crate::output::progress::Waiting;
+
+/// How often it is asked what has become of an operation.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What `streamkeeper savepoint` is asked to do.
+#[derive(Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
+The savepoint is a directory of its own, DIR/savepoint-<job>-<random>: it can be copied, moved, and given to
+`streamkeeper run --from-savepoint`. The job runs on, and what it has written since its last checkpoint is not committed by it."
+)]
+pub(crate) struct SavepointArgs {
+    #[command(subcommand)]
+    what: Option<SavepointCommand>,
+    #[command(flatten)]
+    take: TakeArgs,
+}
+
+#[derive(Subcommand, Debug)]
+enum SavepointCommand {
+    /// Show what a savepoint or checkpoint consists of.
+    Inspect(InspectArgs),
+    /// Delete a savepoint.
+    Dispose(DisposeArgs),
+}
+
+#[derive(Args, Debug)]
+struct TakeArgs {
+    /// The job's id, or as many of its first digits as tell it from others.
+    #[arg(value_name = "JOB", required = true, value_parser = super::job_ids::beginning)]
+    job: Option<String>,
+    /// Directory for the savepoint; otherwise execution.checkpointing.savepoint-dir of the job.
+    #[arg(value_name = "DIR")]
+    directory: Option<PathBuf>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Args, Debug)]
+struct DisposeArgs {
+    /// The savepoint's directory.
+    #[arg(value_name = "PATH")]
+    path: PathBuf,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// What `streamkeeper stop` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Sources read nothing more, all that was written is committed, and the job has FINISHED. `streamkeeper run --from-savepoint` goes on
+exactly there. With --drain event time comes to its end first: windows emit what they hold, and a job that goes on takes what comes
+later for late; so drain only what is not to go on.")]
+pub(crate) struct StopArgs {
+    /// The job's id, or as many of its first digits as tell it from others.
+    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    job: String,
+    /// Take a savepoint. This is always done; the flag says it aloud.
+    #[arg(long)]
+    savepoint: bool,
+    /// Directory for the savepoint; otherwise execution.checkpointing.savepoint-dir of the job.
+    #[arg(short = 'p', long, value_name = "DIR", alias = "savepointPath")]
+    savepoint_path: Option<PathBuf>,
+    /// Let event time come to its end first.
+    #[arg(short, long)]
+    drain: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// What `streamkeeper checkpoint` is asked to do.
+#[derive(Args, Debug)]
+pub(crate) struct CheckpointArgs {
+    /// The job's id, or as many of its first digits as tell it from others.
+    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    job: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Takes a savepoint, or does something with one.
+pub(crate) fn savepoint(args: &SavepointArgs) -> Result<(), Failure> {
+    match &args.what {
+        Some(SavepointCommand::Inspect(inspected)) => inspect(inspected),
+        Some(SavepointCommand::Dispose(disposed)) => dispose(disposed),
+        None => {
+            let take = &args.take;
+            let client = Client::new(&take.target, &configuration(&take.target.set)?)?;
+            let path = format!("/jobs/{}/savepoints", client.job(take.job.as_deref().unwrap_or_default())?);
+            let body = json!({ "target-directory": absolute(take.directory.as_deref())? });
+            let waiting = Waiting::for_what("Savepoint", take.target.json);
+            let done = operation(&client, &path, &path, body, &waiting)?;
+            drop(waiting);
+            show(&take.target, &done, || format!("Savepoint completed. Path: {}\n", location(&done)))
+        }
+    }
+}
+
+/// Ends a job with a savepoint.
+pub(crate) fn stop(args: &StopArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let job = client.job(&args.job)?;
+    let of_job = |what: &str| format!("/jobs/{job}/{what}");
+    let body = json!({ "targetDirectory": absolute(args.savepoint_path.as_deref())?, "drain": args.drain });
+    let waiting = Waiting::for_what(if args.drain { "Draining" } else { "Stopping" }, args.target.json);
+    let done = operation(&client, &of_job("stop"), &of_job("savepoints"), body, &waiting)?;
+    drop(waiting);
+    show(&args.target, &done, || format!("Job {job} has finished. Savepoint: {}\n", location(&done)))
+}
+
+/// Takes a checkpoint.
+pub(crate) fn checkpoint(args: &CheckpointArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let job = client.job(&args.job)?;
+    let path = format!("/jobs/{job}/checkpoints");
+    let waiting = Waiting::for_what("Checkpoint", args.target.json);
+    let done = operation(&client, &path, &path, json!({}), &waiting)?;
+    drop(waiting);
+    let id = done.get("checkpointId").and_then(Value::as_u64).unwrap_or_default();
+    show(&args.target, &done, || format!("Checkpoint {id} of job {job} completed.\n"))
+}
+
+fn dispose(args: &DisposeArgs) -> Result<(), Failure> {
+    let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
+    let path = "/savepoint-disposal";
+    let waiting = Waiting::for_what("Deleting", args.target.json);
+    let body = json!({ "savepoint-path": absolute(Some(&args.path))? });
+    let done = operation(&client, path, path, body, &waiting)?;
+    drop(waiting);
+    show(&args.target, &done, || format!("Savepoint {} is deleted.\n", args.path.display()))
+}
+
+fn show(target: &Target, done: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
+    print(&if target.json { format!("{done}\n") } else { text() })
+}
+
+/// Without Flink's `file:`.
+fn location(done: &Value) -> &str {
+    let location = done.get("location").and_then(Value::as_str).unwrap_or_default();
+    location.strip_prefix("file:").unwrap_or(location)
+}
+
+/// The cluster's processes have another working directory.
+pub(super) fn absolute(path: Option<&Path>) -> Result<Option<PathBuf>, Failure> {
+    path.map(whole).transpose()
+}
+
+/// The path that a `file:` URI or a path names, from the root.
+pub(super) fn whole(path: &Path) -> Result<PathBuf, Failure> {
+    let text = path.to_string_lossy();
+    // One with another scheme is the server's to judge.
+    if foreign_scheme(&text).is_some() {
+        return Ok(path.to_path_buf());
+    }
+    let path = if text.starts_with("file:") { Path::new(without_scheme(&text)) } else { path };
+    std::path::absolute(path).map_err(|e| Failure::usage(format!("{}: {e}", path.display())))
+}
+
+/// Begins something, and waits for its end.
+fn operation(
+    client: &Client,
+    path: &str,
+    looked_at: &str,
+    mut body: Value,
+    waiting: &Waiting,
+) -> Result<Value, Failure> {
+    let job = looked_at.strip_suffix("/savepoints").or(looked_at.strip_suffix("/checkpoints"));
+    let begun = match job {
+        // With an id of its own it is one request, however often it is sent.
+        Some(_) => {
+            body["triggerId"] = JobId::random().to_string().into();
+            client.post(path, &body)?
+        }
+        None => client.post_once(path, &body)?,
+    };
+    let id = begun.get("request-id").and_then(Value::as_str).unwrap_or_default();
+    let path = format!("{looked_at}/{id}");
+    loop {
+        let shown = client.find(&path)?.ok_or_else(|| Failure::job(lost(job)))?;
+        if shown.pointer("/status/id").and_then(Value::as_str) == Some("COMPLETED") {
+            let done = shown.get("operation").cloned().unwrap_or_default();
+            return match done.pointer("/failure-cause/stack-trace").and_then(Value::as_str) {
+                Some(reason) => Err(Failure::job(reason)),
+                None => Ok(done),
+            };
+        }
+        if let Some(job) = job {
+            show_progress(client, job, waiting);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// What to do when nobody knows any more what has become of an operation: only the leader that begins it does.
+fn lost(job: Option<&str>) -> String {
+    let next = match job.and_then(|job| job.strip_prefix("/jobs/")) {
+        Some(job) => format!(
+            "see with `streamkeeper info {job}` whether the job runs, and with `streamkeeper events {job}` whether a savepoint was completed; \
+             if not, ask again. A savepoint without a file _metadata is incomplete, and can be deleted"
+        ),
+        None => "ask again".to_owned(),
+    };
+    format!(
+        "the leading JobManager has changed meanwhile, and the new one does not know what became of this request: {next}"
+    )
+}
+
+/// Says how far the checkpoint or savepoint is that a job takes, if anybody sees it.
+pub(super) fn show_progress(client: &Client, job: &str, waiting: &Waiting) {
+    if !waiting.is_shown() {
+        return;
+    }
+    let Ok(shown) = client.get(&format!("{job}/checkpoints")) else { return };
+    let Some(latest) = shown.pointer("/history/0") else { return };
+    let number = |key: &str| latest.get(key).and_then(Value::as_u64).unwrap_or_default();
+    if latest.get("status").and_then(Value::as_str) == Some("IN_PROGRESS") {
+        let of =
+            if latest.get("is_savepoint") == Some(&Value::Bool(true)) { "Savepoint" } else { "Checkpoint" };
+        waiting.say(format!(
+            "{of} {}: {} of {} subtasks, {} KiB",
+            number("id"),
+            number("num_acknowledged_subtasks"),
+            number("num_subtasks"),
+            number("state_size").div_euclid(1024),
+        ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+
+    use streamkeeper_dataflow::config::Config;
+
+    use super::*;
+
+    /// A JobManager that answers like this, one request after the other.
+    fn job_manager(answers: &'static [(&str, &str)]) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = listener.local_addr().expect("an address").to_string();
+        std::thread::spawn(move || {
+            for (status, body) in answers {
+                let (mut stream, _) = listener.accept().expect("a client");
+                let (mut request, mut byte) = (Vec::new(), [0]);
+                let is_whole = |request: &[u8]| match request.starts_with(b"GET") {
+                    true => request.ends_with(b"\r\n\r\n"),
+                    false => request.ends_with(b"}"),
+                };
+                while !is_whole(&request) && stream.read(&mut byte).expect("a request") == 1 {
+                    request.push(byte[0]);
+                }
+                let length = body.len();
+                write!(
+                    stream,
+                    "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+                )
+                .expect("it listens");
+            }
+        });
+        address
+    }
+
+    #[test]
+    fn who_waits_for_what_the_new_leader_does_not_know_is_told_what_to_do() {
+        let answers = &[
+            ("503 Service Unavailable", r#"{"errors": ["nobody leads"]}"#),
+            ("202 Accepted", r#"{"request-id": "ab"}"#),
+            ("404 Not Found", r#"{"errors": ["Operation not found"]}"#),
+        ];
+        let target = Target { jobmanager: Some(job_manager(answers)), set: Vec::new(), json: true };
+        let client = Client::new(&target, &Config::default()).expect("an address");
+        let waiting = Waiting::for_what("Savepoint", true);
+        let path = "/jobs/cd/savepoints";
+        let failure = operation(&client, path, path, json!({}), &waiting).expect_err("it is lost");
+        assert_eq!(failure.code, 1);
+        assert!(failure.message.contains("the leading JobManager has changed"), "{}", failure.message);
+        assert!(failure.message.contains("`streamkeeper events cd`"), "{}", failure.message);
+    }
+}

@@ -1,0 +1,211 @@
+//! `streamkeeper savepoint inspect --rows`: the rows of an operator's state, for other programs.
+//!
+//! State of SQL is rows of Arrow, which say their columns themselves. Of what a compiled program keeps only that program knows the types.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use arrow::array::{BooleanArray, RecordBatch};
+use arrow::compute::filter_record_batch;
+use arrow::datatypes::{Schema, SchemaRef};
+use arrow::error::ArrowError;
+use arrow::row::{RowConverter, SortField};
+use streamkeeper_connectors::encode::{RowEncoder, TextForm, columns_of};
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::checkpoint::manifest::{Manifest, StateEntry};
+use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
+use streamkeeper_dataflow::state::{Frame, StateKind, StateSegment};
+
+use crate::Failure;
+use crate::output::print_as_it_is;
+
+/// Its windows are dropped whole when they end, which no layer tells row by row.
+const WINDOWS: &str = "window-aggs";
+
+/// Prints the rows of the state that is meant. `operator`: its id or the beginning of it, or a part of its task's name.
+pub(super) fn print_rows(
+    storage: &CheckpointStorage,
+    manifest: &Manifest,
+    operator: &str,
+    state: Option<&str>,
+    form: TextForm,
+) -> Result<(), Failure> {
+    let operators = operators(storage, manifest)?;
+    let uid = operator_of(manifest, &operators, operator)?;
+    let mut states = operators.get(uid).cloned().unwrap_or_default();
+    let names = states.iter().copied().collect::<Vec<_>>().join(", ");
+    let name = match (state, states.len()) {
+        (None, 1) => states.pop_first(),
+        (None, _) => {
+            return Err(Failure::usage(format!("{uid} has several states, name one by --state: {names}")));
+        }
+        (Some(name), _) => states.take(name),
+    }
+    .ok_or_else(|| Failure::usage(format!("{uid} has no such state; it has {names}")))?;
+    let mut shown: Option<(SchemaRef, Vec<usize>, RowEncoder)> = None;
+    let fail = |e: &dyn std::fmt::Display| Failure::job(format!("state {name} of {uid}: {e}"));
+    let of_operator = |of: &&StateEntry| of.kind == StateKind::Keyed && of.uid == uid;
+    let entries: Vec<&StateEntry> = manifest.states.iter().filter(of_operator).collect();
+    // What a later layer has of a key takes the place of what was written before.
+    let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
+    if name == WINDOWS && layers.len() > 1 {
+        eprintln!(
+            "note: windows that have ended lately may be among the rows, since this checkpoint builds on others. A savepoint has open ones alone"
+        );
+    }
+    let mut later = Keys::default();
+    for layer in layers.iter().rev() {
+        let mut own = Vec::new();
+        for entry in entries.iter().filter(|entry| entry.layer == *layer) {
+            let is_meant = entry.name == name;
+            // Other states matter only for their keys. Watermarks and access times are not rows, and have
+            // none.
+            if !is_meant && (*layer == 0 || entry.keys.is_empty()) {
+                continue;
+            }
+            for part in storage.parts(manifest, |of| std::ptr::eq(of, *entry)) {
+                for (_, bytes) in part.map_err(Failure::usage)?.frames {
+                    let mut rows = RecordBatch::decode(&bytes).map_err(|e| fail(&e))?;
+                    if !entry.keys.is_empty() && layers.len() > 1 {
+                        let keys = later.of(&rows, &entry.keys).map_err(|e| fail(&e))?;
+                        let stays: BooleanArray =
+                            keys.iter().map(|key| Some(!later.known.contains(key))).collect();
+                        rows = filter_record_batch(&rows, &stays).map_err(|e| fail(&e))?;
+                        own.extend(keys.into_iter().filter(|_| *layer > 0));
+                    }
+                    if is_meant && rows.num_rows() > 0 {
+                        show(&rows, &mut shown, form)?;
+                    }
+                }
+            }
+        }
+        later.known.extend(own);
+    }
+    Ok(())
+}
+
+/// Keys that later layers have.
+#[derive(Default)]
+struct Keys {
+    converter: Option<RowConverter>,
+    known: HashSet<Box<[u8]>>,
+}
+
+impl Keys {
+    /// The key of each row, as bytes that are equal when it is.
+    fn of(&mut self, rows: &RecordBatch, keys: &[usize]) -> Result<Vec<Box<[u8]>>, ArrowError> {
+        let columns = rows.project(keys)?.columns().to_vec();
+        let converter = match &mut self.converter {
+            Some(converter) => converter,
+            none => {
+                let fields = columns.iter().map(|column| SortField::new(column.data_type().clone()));
+                none.insert(RowConverter::new(fields.collect())?)
+            }
+        };
+        Ok(converter.convert_columns(&columns)?.iter().map(|key| key.data().into()).collect())
+    }
+}
+
+/// Prints rows, behind the names of their columns when these are new.
+fn show(
+    rows: &RecordBatch,
+    shown: &mut Option<(SchemaRef, Vec<usize>, RowEncoder)>,
+    form: TextForm,
+) -> Result<(), Failure> {
+    let mut text = Vec::new();
+    if shown.as_ref().is_none_or(|(schema, ..)| *schema != rows.schema()) {
+        let (places, mut encoder) = encoder(&rows.schema(), form)?;
+        if shown.is_none() {
+            encoder.begin(&mut text).map_err(Failure::job)?;
+        }
+        *shown = Some((rows.schema(), places, encoder));
+    }
+    let Some((_, places, encoder)) = shown else { return Ok(()) };
+    let rows = rows.project(places).map_err(Failure::job)?;
+    encoder.encode(&rows, &mut text).map_err(Failure::job)?;
+    print_as_it_is(&String::from_utf8_lossy(&text))
+}
+
+/// The states with rows of each operator.
+type Operators<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+
+/// The first part of a state says what all are.
+fn operators<'a>(storage: &CheckpointStorage, manifest: &'a Manifest) -> Result<Operators<'a>, Failure> {
+    let mut seen = BTreeSet::new();
+    let mut operators = Operators::new();
+    for first in manifest.states.iter().filter(|of| of.kind == StateKind::Keyed) {
+        if !seen.insert((&first.uid, &first.name)) {
+            continue;
+        }
+        for part in storage.parts(manifest, |entry| std::ptr::eq(entry, first)) {
+            if has_rows(&part.map_err(Failure::usage)?) {
+                operators.entry(&first.uid).or_default().insert(&first.name);
+            }
+        }
+    }
+    Ok(operators)
+}
+
+fn has_rows(segment: &StateSegment) -> bool {
+    // Each message of Arrow's IPC stream begins so; so does the last watermark, which has eight bytes.
+    let is_arrow = |(_, bytes): &Frame| bytes.len() > 8 && bytes.starts_with(&[0xff; 4]);
+    segment.kind == StateKind::Keyed && !segment.frames.is_empty() && segment.frames.iter().all(is_arrow)
+}
+
+fn operator_of<'a>(manifest: &Manifest, operators: &Operators<'a>, named: &str) -> Result<&'a str, Failure> {
+    let task = |uid: &str| manifest.names.get(uid).map_or("", String::as_str);
+    let uids = || operators.keys().copied();
+    let found: Vec<&str> = uids().filter(|uid| uid.starts_with(named) || task(uid).contains(named)).collect();
+    if let [uid] = found[..] {
+        return Ok(uid);
+    }
+    let (what, known) = match found.is_empty() {
+        true => ("no operator has", uids().collect()),
+        false => ("several operators have", found),
+    };
+    let lines: Vec<String> = known.iter().map(|uid| format!("\n  {uid}  {}", task(uid))).collect();
+    Err(Failure::usage(format!(
+        "{what} this id or name and state of SQL by key, whose rows can be printed: {named}. Those that have such state:{}",
+        lines.concat()
+    )))
+}
+
+/// What writes such rows, and which of their columns. Those that no type of SQL holds are told and left out.
+fn encoder(schema: &Arc<Schema>, form: TextForm) -> Result<(Vec<usize>, RowEncoder), Failure> {
+    let (mut places, mut columns) = (Vec::new(), Vec::new());
+    for (at, column) in columns_of(schema).into_iter().enumerate() {
+        match column {
+            Some(column) => {
+                places.push(at);
+                columns.push(column);
+            }
+            None => {
+                eprintln!("warning: column `{}` has no text form, and is left out", schema.field(at).name())
+            }
+        }
+    }
+    let encoder =
+        RowEncoder::new(form, &columns).map_err(|e| Failure::usage(format!("{e}; --json can have all")))?;
+    Ok((places, encoder))
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::Int64Array;
+    use streamkeeper_dataflow::state::StateWriter;
+    use streamkeeper_dataflow::time::MAX_WATERMARK;
+
+    use super::*;
+
+    #[test]
+    fn the_watermark_after_the_end_is_no_row() {
+        let rows = RecordBatch::try_from_iter([("a", Arc::new(Int64Array::from(vec![1])) as _)]);
+        let mut bytes = Vec::new();
+        rows.expect("one column").encode(&mut bytes).expect("encoded");
+        let mut writer = StateWriter::new("op");
+        writer.keyed("rows", "f", 0, bytes);
+        writer.keyed("watermark", "i64", 0, MAX_WATERMARK.to_le_bytes().to_vec());
+        let shown: Vec<bool> = writer.into_segments().iter().map(has_rows).collect();
+        assert_eq!(shown, [true, false]);
+    }
+}

@@ -1,0 +1,388 @@
+//! `streamkeeper run`: submits the jobs of a script to a cluster.
+//!
+//! The statements are executed here first, so that what is wrong with them is said with its place in the script, and nothing is
+//! submitted of a script that is wrong in a later place. What it changes of the cluster's tables and views is one transaction, once
+//! the first job is accepted. Each job carries the statements that it needs: what becomes of a table later does not change it.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde_json::{Value, json};
+use streamkeeper_cluster::JobId;
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::config::{CHECKPOINT_INTERVAL, Config};
+use streamkeeper_node::sql::job_spec;
+use streamkeeper_sql::error::SqlError;
+use streamkeeper_sql::parser::{Statement, parse_script};
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_text::one_line;
+
+use super::client::Client;
+use super::job_output::Printed;
+use super::jobs::{array, last_failure, said, text};
+use super::savepoint::whole;
+use super::{Target, catalog, configuration};
+use crate::Failure;
+use crate::commands::sql::{RecoveryArgs, read_script};
+use crate::flink::{Submission as FlinkSubmission, submit as submit_to_flink};
+use crate::output::numbers::count;
+use crate::output::print;
+use crate::output::progress::Waiting;
+use crate::output::results::Format;
+
+/// After so long it is said again that a job restarts.
+const AGAIN: Duration = Duration::from_secs(60);
+
+/// Different things that are told of a job while it is waited for.
+const MAX_TOLD: usize = 100;
+
+/// How often the state of a job is asked for that is waited for.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What `streamkeeper run` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Each INSERT or statement set of the script is a job. Tables and views that are not TEMPORARY are kept by the cluster, for later
+scripts as well. Without --detached the command shows what the jobs print, and ends when they have ended, with exit
+code 1 if one has not finished; interrupting it leaves them running. With --job-id, submitting again does no harm.
+
+With --target the script goes to a Flink cluster, SELECTs too. What only Streamkeeper knows is left out with a warning, or refused.")]
+pub(crate) struct RunArgs {
+    /// File with SQL statements; `-` reads standard input.
+    #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present = "execute")]
+    file: Option<PathBuf>,
+    /// SQL statements.
+    #[arg(short, long, value_name = "STATEMENT")]
+    execute: Option<String>,
+    /// Subtasks per task: short for --set parallelism.default=N.
+    #[arg(short, long, value_name = "N")]
+    parallelism: Option<u16>,
+    /// Submit and leave.
+    #[arg(short, long)]
+    detached: bool,
+    /// The id of the job, of a script with one: 32 hexadecimal digits.
+    #[arg(long, value_name = "ID", value_parser = super::job_ids::whole)]
+    job_id: Option<String>,
+    /// Begin with a savepoint or a job's checkpoint: its directory. For a script with one job.
+    #[arg(short = 's', long, value_name = "PATH")]
+    from_savepoint: Option<PathBuf>,
+    /// Submit to a Flink cluster instead: its SQL Gateway, as http://HOST:PORT. Then -m is Flink's JobManager, to be asked why a job failed.
+    #[arg(long = "target", value_name = "URL", conflicts_with = "job_id")]
+    gateway: Option<String>,
+    /// With --target, the form of a SELECT's rows: a table at a terminal, and the print connector's lines elsewhere, if nothing is said.
+    #[arg(long, value_name = "FORMAT", requires = "gateway", conflicts_with = "json")]
+    format: Option<Format>,
+    #[command(flatten)]
+    recovery: RecoveryArgs,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Submits the jobs of a script, and changes the cluster's tables and views as it says.
+pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
+    if let Some(gateway) = &args.gateway {
+        return run_in_flink(args, gateway);
+    }
+    let mut config = configuration(&args.target.set)?;
+    let client = Client::new(&args.target, &config)?;
+    if let Some(parallelism) = args.parallelism {
+        config.set("parallelism.default", &parallelism.to_string()).map_err(Failure::usage)?;
+    }
+    args.recovery.apply(&mut config)?;
+    if let Some(path) = &args.from_savepoint {
+        config
+            .set("execution.state-recovery.path", &whole(path)?.display().to_string())
+            .map_err(Failure::usage)?;
+    }
+    let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
+    let mut session = Session::new(config);
+    let loaded = catalog::load(&client, &mut session)?;
+    let specs = specs(&text, name.as_deref(), &mut session)?;
+    let alone = [("--job-id", args.job_id.is_some()), ("--from-savepoint", args.from_savepoint.is_some())];
+    if let Some((option, _)) = alone.iter().find(|(_, given)| *given && specs.len() > 1) {
+        return Err(Failure::usage(format!(
+            "{option} is for a script with one job; put its INSERTs into one EXECUTE STATEMENT SET"
+        )));
+    }
+    // A run that is refused changes nothing. Jobs carry the tables that they need.
+    let mut to_store = Some(loaded);
+    let mut store = || to_store.take().map_or(Ok(()), |loaded| catalog::store(&loaded, &client, &session));
+    // Those that read a materialized table wait for it.
+    if specs.is_empty() || !session.table_jobs().is_empty() {
+        store()?;
+    }
+    for (database, name) in session.table_jobs().keys().filter(|_| !args.target.json) {
+        print(&format!(
+            "The cluster keeps the materialized table {}\n",
+            one_line(&format!("{database}.{name}"))
+        ))?;
+    }
+    let mut jobs = Vec::new();
+    for submission in specs {
+        if !args.target.json {
+            submission.tell(&client, args.from_savepoint.is_none())?;
+        }
+        let spec = submission.spec;
+        let (id, answer) = submit(&client, args.job_id.clone(), &spec)?;
+        if args.target.json {
+            print(&format!("{answer}\n"))?;
+        } else {
+            print(&format!("Job has been submitted with JobID {id}: {}\n", one_line(&spec.name)))?;
+        }
+        jobs.push(id);
+        store()?;
+    }
+    if args.detached {
+        return Ok(());
+    }
+    jobs.iter().try_for_each(|job| wait(&client, job, args.target.json))
+}
+
+fn run_in_flink(args: &RunArgs, gateway: &str) -> Result<(), Failure> {
+    // What is given here may be for Flink alone.
+    let mut config = configuration(&[])?;
+    args.recovery.apply(&mut config)?;
+    let mut set = args.target.set.clone();
+    set.extend(args.parallelism.map(|parallelism| format!("parallelism.default={parallelism}")));
+    // A savepoint of Flink's, wherever it can read one.
+    let savepoint = args.from_savepoint.as_ref();
+    set.extend(savepoint.map(|path| format!("execution.state-recovery.path={}", path.display())));
+    submit_to_flink(FlinkSubmission {
+        target: gateway,
+        jobmanager: args.target.jobmanager.as_deref(),
+        script: read_script(args.file.as_deref(), args.execute.as_deref())?,
+        config,
+        set: &set,
+        detached: args.detached,
+        json: args.target.json,
+        format: args.format,
+    })
+}
+
+/// Whether the cluster says how often jobs take checkpoints that do not say it themselves.
+fn sets_checkpoint_interval(client: &Client) -> Result<bool, Failure> {
+    let entries = client.get("/jobmanager/config")?;
+    Ok(entries.as_array().into_iter().flatten().any(|entry| entry["key"] == CHECKPOINT_INTERVAL))
+}
+
+/// A job that is to be submitted.
+pub(super) struct Submission {
+    /// The job, with the statements that it needs.
+    pub(super) spec: JobSpec,
+    /// What follows from the job alone, if neither it nor the cluster says otherwise; for a person.
+    implied: Option<String>,
+    /// Where there are rows already, if it is begun anew.
+    earlier: BTreeSet<String>,
+}
+
+impl Submission {
+    /// A job to which these statements lead.
+    pub(super) fn new(job: PlannedJob, statements: Vec<String>, config: &Config, directory: &Path) -> Self {
+        let earlier = job.earlier_output();
+        let (_, implied) = config.job_of(&job.graph);
+        Self { spec: job_spec::insert(job, statements, config, directory), implied, earlier }
+    }
+
+    /// Tells what a person should know before it is submitted.
+    pub(super) fn tell(&self, client: &Client, begins_anew: bool) -> Result<(), Failure> {
+        let earlier = self.earlier.iter().filter(|_| begins_anew);
+        earlier.for_each(|line| crate::output::screen::tell(line));
+        if let Some(implied) = &self.implied
+            && !sets_checkpoint_interval(client)?
+        {
+            crate::output::screen::tell(implied);
+        }
+        Ok(())
+    }
+}
+
+/// What is to be submitted.
+pub(super) fn specs(
+    text: &str,
+    name: Option<&str>,
+    session: &mut Session,
+) -> Result<Vec<Submission>, Failure> {
+    let reject = |error: SqlError| Failure::usage(error.render(text, name));
+    let directory = std::env::current_dir()
+        .map_err(|e| Failure::job(format!("the current directory cannot be had: {e}")))?;
+    session.set_base_directory(directory.clone());
+    let (mut inserts, mut specs) = (Vec::new(), Vec::new());
+    let statements = parse_script(text).map_err(reject)?;
+    if statements.is_empty() {
+        return Err(Failure::usage("the script has no statement: there is nothing to run"));
+    }
+    for statement in &statements {
+        if let Statement::Query(_) = statement.node {
+            return Err(Failure::usage(
+                "`run` submits INSERTs; a SELECT shows its rows with `streamkeeper sql -m HOST:PORT`",
+            ));
+        }
+        let result = session.execute(&statement.node).map_err(reject)?;
+        for warning in session.take_warnings() {
+            tracing::warn!("{warning}");
+        }
+        session.take_notes().iter().for_each(|line| crate::output::screen::tell(line));
+        let source = text.get(statement.span.clone()).unwrap_or_default().to_owned();
+        match result {
+            StatementResult::Job(job) if job.analyzes => {
+                return Err(Failure::usage(
+                    "`run` submits INSERTs; EXPLAIN ANALYZE shows what a query takes with `streamkeeper sql -m HOST:PORT`",
+                ));
+            }
+            StatementResult::Job(job) => {
+                inserts.push(source);
+                let inserts = std::mem::take(&mut inserts);
+                specs.push(Submission::new(*job, inserts, session.config(), &directory));
+            }
+            StatementResult::Table { columns, rows } => {
+                print(&crate::output::results::grid::table(&columns, &rows))?
+            }
+            StatementResult::Text(text) => print(&format!("{text}\n"))?,
+            // What leads to the job when it ends.
+            StatementResult::Ok(_)
+                if matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_)) =>
+            {
+                inserts.push(source);
+            }
+            // Tables, views and the configuration are in the spec, as they stand.
+            StatementResult::Ok(_) => {}
+        }
+    }
+    Ok(specs)
+}
+
+/// Submits a job; gives its id and the answer.
+pub(super) fn submit(
+    client: &Client,
+    id: Option<String>,
+    spec: &JobSpec,
+) -> Result<(String, Value), Failure> {
+    // With an id of its own it can be submitted again when the leader changes.
+    let id = id.unwrap_or_else(|| JobId::random().to_string());
+    let answer = client.post("/v1/streamkeeper/jobs", &json!({ "id": id, "spec": spec }))?;
+    let id = answer.get("jobid").and_then(Value::as_str).unwrap_or_default().to_owned();
+    Ok((id, answer))
+}
+
+/// Waits for the end of a job.
+fn wait(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
+    let waiting = Waiting::for_what("Running", quiet);
+    let mut printed = Printed::new(job);
+    let mut told = Told::default();
+    loop {
+        let shown = client.get(&format!("/v1/streamkeeper/jobs/{job}"))?;
+        if !quiet {
+            printed.show(client, &shown, &waiting)?;
+            told.news(&shown, Instant::now())
+                .iter()
+                .for_each(|line| waiting.beside(|| crate::output::screen::tell(line)));
+        }
+        let field = |key: &str| shown.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+        match field("state").as_str() {
+            "FINISHED" => return Ok(()),
+            "CANCELED" => return Err(Failure::job(format!("job {job} was cancelled"))),
+            "FAILED" => return Err(Failure::job(format!("job {job} failed: {}", field("error")))),
+            _ => {}
+        }
+        if waiting.is_shown() {
+            waiting.say(progress(&shown));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// What was told of a job that has not ended: why it restarts, what it waits for, what it says itself.
+#[derive(Default)]
+struct Told {
+    known: BTreeSet<String>,
+    /// The last failure, and when it was told.
+    failure: Option<(String, Instant)>,
+}
+
+impl Told {
+    /// What is new. A job that fails again and again for one reason says so once in [`AGAIN`].
+    fn news(&mut self, job: &Value, now: Instant) -> Vec<String> {
+        let mut news = Vec::new();
+        let message = job["last_failure"]["message"].as_str().unwrap_or_default();
+        let is_known = |(known, at): &(String, Instant)| known == message && now.duration_since(*at) < AGAIN;
+        if let Some(failure) = last_failure(job).filter(|_| !self.failure.as_ref().is_some_and(is_known)) {
+            self.failure = Some((message.to_owned(), now));
+            news.push(format!("The job is started again, as it has {failure}"));
+        }
+        let problems = array(job, "problems")
+            .filter_map(Value::as_str)
+            .map(|problem| format!("The job has a problem: {problem}"));
+        // What it says again is only counted.
+        let notices = array(job, "notices").map(|notice| (text(notice, "text").to_owned(), said(notice)));
+        for (key, line) in problems.map(|problem| (problem.clone(), problem)).chain(notices) {
+            if self.known.len() < MAX_TOLD && self.known.insert(key) {
+                news.push(line);
+            }
+        }
+        news
+    }
+}
+
+/// How far a job is: its state, rows that its sources have read and its sinks written, checkpoints.
+fn progress(job: &Value) -> String {
+    let vertices = || job["vertices"].as_array().into_iter().flatten();
+    let rows = |end: &str, metric: &str| {
+        let subtasks =
+            vertices().filter(|vertex| vertex[end] == true).filter_map(|v| v["subtasks"].as_array());
+        count(subtasks.flatten().filter_map(|subtask| subtask["metrics"][metric].as_u64()).sum())
+    };
+    let restarts = match job["restarts"].as_u64() {
+        Some(restarts) if restarts > 0 => format!("  restarts {restarts}"),
+        _ => String::new(),
+    };
+    format!(
+        "{}  {}  in {} rows  out {} rows  checkpoints {}{restarts}",
+        job["name"].as_str().unwrap_or_default(),
+        job["state"].as_str().unwrap_or_default(),
+        rows("is_source", "numRecordsIn"),
+        rows("is_sink", "numRecordsOut"),
+        count(job["checkpoints"]["completed"].as_u64().unwrap_or_default()),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_waits_for_a_job_is_told_once_why_it_restarts() {
+        let job = json!({
+            "state": "RESTARTING", "next_try_ms": 61_000, "problems": ["it waits for slots"],
+            "last_failure": { "at_ms": 60_000, "message": "no such topic", "task": "t[Source]", "subtask": 0, "attempt": 3 },
+            "notices": [{ "kind": "warning", "text": "a file has grown", "times": 1, "rows": 0, "last_ms": 1_000 }],
+        });
+        let (mut told, now) = (Told::default(), Instant::now());
+        let news = told.news(&job, now);
+        let why = "t[Source] (1), attempt 3: no such topic; the next try comes at 1970-01-01 00:01:01";
+        assert!(news.len() == 3 && news[0].ends_with(why), "{news:?}");
+        assert!(news[2].starts_with("warning: a file has grown"), "{news:?}");
+        assert_eq!(told.news(&job, now), [""; 0]);
+        assert_eq!(told.news(&job, now + AGAIN).len(), 1);
+        let mut other = job.clone();
+        other["last_failure"]["message"] = "the disk is full".into();
+        assert_eq!(told.news(&other, now + AGAIN).len(), 1);
+    }
+
+    #[test]
+    fn progress_is_of_sources_and_sinks() {
+        let subtask = |rows_in: u64, rows_out: u64| json!({ "metrics": { "numRecordsIn": rows_in, "numRecordsOut": rows_out } });
+        let mut job = json!({
+            "name": "hourly", "state": "RUNNING", "restarts": 0, "checkpoints": { "completed": 3 },
+            "vertices": [
+                { "is_source": true, "is_sink": false, "subtasks": [subtask(1_000, 9), subtask(234, 9)] },
+                { "is_source": false, "is_sink": true, "subtasks": [subtask(18, 7)] },
+            ],
+        });
+        assert_eq!(progress(&job), "hourly  RUNNING  in 1,234 rows  out 7 rows  checkpoints 3");
+        job["restarts"] = 2.into();
+        assert!(progress(&job).ends_with("checkpoints 3  restarts 2"));
+        assert_eq!(progress(&Value::Null), "    in 0 rows  out 0 rows  checkpoints 0");
+    }
+}

@@ -1,0 +1,173 @@
+//! `streamkeeper upgrade`: a running job with another version of its SQL.
+//!
+//! As with `run`, the script is executed here first, and what it changes of the cluster's tables and views is written once the job is on its way.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde_json::{Value, json};
+use streamkeeper_cluster::JobId;
+use streamkeeper_dataflow::checkpoint::inherit::Fit;
+use streamkeeper_node::sql::job_spec;
+use streamkeeper_sql::session::{ExternalChanges, Session};
+
+use super::client::Client;
+use super::submit::specs;
+use super::{Target, catalog, configuration, savepoint};
+use crate::Failure;
+use crate::commands::sql::read_script;
+use crate::output::print;
+use crate::output::progress::Waiting;
+
+/// How often it is looked how far it is.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// After so long it is said what it waits for.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// What `streamkeeper upgrade` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The new version is planned first, and its operators must find their state in the job's latest checkpoint: what is refused stops nothing. Then a
+savepoint is taken, to go back to, and the job goes on with the new version: the same job, nothing lost and nothing twice. When the new version fails
+before its first checkpoint, the old one goes on, and this ends with exit code 1.")]
+pub(crate) struct UpgradeArgs {
+    /// The job's id, or as many of its first digits as tell it from others.
+    #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
+    job: String,
+    /// File with SQL statements, of which one is a job; `-` reads standard input.
+    #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present = "execute")]
+    file: Option<PathBuf>,
+    /// SQL statements.
+    #[arg(short, long, value_name = "STATEMENT")]
+    execute: Option<String>,
+    /// Subtasks per task; otherwise as many as before.
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]
+    parallelism: Option<u32>,
+    /// Directory for the savepoint; otherwise execution.checkpointing.savepoint-dir of the job.
+    #[arg(long, value_name = "DIR")]
+    savepoint_dir: Option<PathBuf>,
+    /// Drop the state of operators that the new version does not have, instead of refusing.
+    #[arg(short = 'n', long)]
+    allow_non_restored_state: bool,
+    /// Say which state would be kept and which lost, and change nothing.
+    #[arg(long, conflicts_with = "detached")]
+    dry_run: bool,
+    /// Leave without waiting until it is so.
+    #[arg(short, long)]
+    detached: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Replaces the SQL of a job.
+pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
+    let mut config = configuration(&args.target.set)?;
+    let client = Client::new(&args.target, &config)?;
+    let job = client.job(&args.job)?;
+    if args.allow_non_restored_state {
+        config.set("execution.state-recovery.ignore-unclaimed-state", "true").map_err(Failure::usage)?;
+    }
+    let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
+    let mut session = Session::new(config);
+    if args.dry_run {
+        session.set_external_changes(ExternalChanges::Refused);
+    }
+    let loaded = catalog::load(&client, &mut session)?;
+    let mut specs: Vec<_> =
+        specs(&text, name.as_deref(), &mut session)?.into_iter().map(|job| job.spec).collect();
+    // The table keeps its job.
+    specs.extend(session.take_table_jobs().iter().map(|(name, job)| job_spec::table(name, job)));
+    let (Some(spec), true) = (specs.pop(), specs.is_empty()) else {
+        return Err(Failure::usage(
+            "a job is upgraded with a script of one job: one INSERT, one EXECUTE STATEMENT SET, or one CREATE OR ALTER MATERIALIZED TABLE that changes something",
+        ));
+    };
+    let path = format!("/v1/streamkeeper/jobs/{job}/upgrade");
+    let directory = savepoint::absolute(args.savepoint_dir.as_deref())?;
+    let id = JobId::random().to_string();
+    let mut body =
+        json!({ "id": id, "spec": spec, "parallelism": args.parallelism, "savepoint_directory": directory });
+    if args.dry_run {
+        body["dry_run"] = Value::Bool(true);
+    }
+    let answer = client.post(&path, &body)?;
+    let state = state_of(&answer);
+    if args.dry_run {
+        return print(&if args.target.json { format!("{answer}\n") } else { state.to_string() });
+    }
+    catalog::store(&loaded, &client, &session)?;
+    if answer.get("already") == Some(&Value::Bool(true)) {
+        let text = || format!("Job {job} runs this version already.\n");
+        return print(&if args.target.json { format!("{answer}\n") } else { text() });
+    }
+    if !args.target.json {
+        // On standard error: it is no result.
+        eprint!("{}", crate::output::screen::visible(&state.to_string()));
+    }
+    if args.detached {
+        let text = || format!("Job {job} is to be upgraded: {id}\n");
+        return print(&if args.target.json { format!("{answer}\n") } else { text() });
+    }
+    let done = wait(&client, args, &job, &path, &id)?;
+    let text = |key: &str| done.get(key).and_then(Value::as_str).unwrap_or_default();
+    match text("state") {
+        "COMPLETED" if args.target.json => print(&format!("{done}\n")),
+        "COMPLETED" => print(&format!(
+            "Job {job} runs the new version. Savepoint of the old one: {}\n",
+            text("savepoint")
+        )),
+        "ROLLED_BACK" => Err(Failure::job(format!(
+            "the new version failed before its first checkpoint, and job {job} goes on with the old one: {}\nThe savepoint {} is kept.",
+            text("reason"),
+            text("savepoint")
+        ))),
+        _ => Err(Failure::job(format!("job {job} stays at its version: {}", text("reason")))),
+    }
+}
+
+/// What becomes of the job's state, by the answer of a JobManager.
+fn state_of(answer: &Value) -> Fit {
+    let of = |name: &str| {
+        let pieces = answer.pointer(&format!("/state/{name}")).and_then(Value::as_array);
+        pieces.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+    };
+    Fit { kept: of("kept"), lost: of("lost"), partial: of("partial"), fresh: of("fresh"), ..Fit::default() }
+}
+
+/// Waits until an upgrade has an outcome.
+fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) -> Result<Value, Failure> {
+    let waiting = Waiting::for_what("Upgrading", args.target.json);
+    let (began, mut told) = (Instant::now(), false);
+    loop {
+        let status = client.get(&format!("/jobs/{job}/status"))?;
+        if let Some(state @ ("FINISHED" | "CANCELED" | "FAILED")) =
+            status.get("status").and_then(Value::as_str)
+        {
+            return Err(Failure::job(format!("job {job} has ended meanwhile: {state}")));
+        }
+        let shown = client.get(path)?;
+        let text = |key: &str| shown.get(key).and_then(Value::as_str).unwrap_or_default();
+        if text("id") != id {
+            // It is of a view that is a little older, or somebody wants yet another version.
+            if began.elapsed() > PATIENCE {
+                return Err(Failure::job(format!(
+                    "another version is wanted of job {job} meanwhile: upgrade {}",
+                    text("id")
+                )));
+            }
+        } else if text("state") != "IN_PROGRESS" {
+            return Ok(shown);
+        }
+        savepoint::show_progress(client, &format!("/jobs/{job}"), &waiting);
+        if !told && began.elapsed() > PATIENCE {
+            told = true;
+            let waits =
+                "It waits until the job runs, or for a checkpoint; interrupting this changes nothing.";
+            // On standard error: it is no result.
+            if waiting.is_shown() { waiting.say(waits) } else { eprintln!("{waits}") }
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

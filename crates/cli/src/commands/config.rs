@@ -1,0 +1,357 @@
+//! `streamkeeper config`: reads and changes configuration documents. Answers go to standard output, what is said beside them
+//! to standard error.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use streamkeeper_cluster::alerts::settings;
+use streamkeeper_cluster::documents::Change;
+use streamkeeper_coordination::Error;
+use streamkeeper_coordination::config::diff::diff;
+use streamkeeper_coordination::config::document::MAX_BYTES;
+use streamkeeper_coordination::config::edit::MAX_REVISIONS;
+use streamkeeper_coordination::config::secret::{KEY_ENV, KEY_FILE_ENV, Key, Plain, Secret};
+use streamkeeper_coordination::config::{Document, Scope};
+use streamkeeper_text::one_line;
+
+use crate::Failure;
+use crate::commands::cluster::{Documents, Listed, Target};
+use crate::output::print;
+use crate::output::screen::tell;
+
+/// What `streamkeeper config` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+SCOPE is cluster, job/<name>, shared/<doc>, or alerts. A job reads them as CONFIG('cluster', …), CONFIG('job', …), CONFIG('<doc>', …).
+
+Examples:
+  streamkeeper config set shared/rules '{\"threshold\": 5}' --schema rules.schema.json --comment 'first guess'
+  streamkeeper config get shared/rules
+  streamkeeper config diff shared/rules 3 7
+  streamkeeper config rollback shared/rules 3
+  streamkeeper config keys checkpoint
+
+Exit codes: 0 success, 1 the cluster could not do it or somebody else came first, 2 the options or the document are wrong.")]
+pub(crate) struct ConfigArgs {
+    #[command(subcommand)]
+    command: ConfigCommand,
+    /// Servers of ZooKeeper, host:port,host:port: read and write the documents there, without a JobManager.
+    #[arg(long, value_name = "SERVERS", global = true)]
+    zookeeper: Option<String>,
+    /// A JobManager's REST API, as host:port: the documents of its cluster. Otherwise the leader's that ZooKeeper names, or that of `rest.address`
+    /// and `rest.port`, or localhost:8081.
+    #[arg(
+        short = 'm',
+        long = "jobmanager",
+        value_name = "HOST:PORT",
+        global = true,
+        conflicts_with = "zookeeper"
+    )]
+    jobmanager: Option<String>,
+    /// Set a configuration key; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE", global = true)]
+    set: Vec<String>,
+    /// Answer in JSON.
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Subcommand, Debug)]
+enum ConfigCommand {
+    /// Print the content of the revision in force, or of another.
+    Get {
+        scope: Scope,
+        /// Another revision.
+        #[arg(long, value_name = "N")]
+        revision: Option<u64>,
+    },
+    /// Write a new revision.
+    Set {
+        scope: Scope,
+        /// The content, a JSON object; left out, it stays as it is.
+        data: Option<String>,
+        /// Read the content from a file; `-` is standard input.
+        #[arg(short, long, value_name = "FILE", conflicts_with = "data")]
+        file: Option<PathBuf>,
+        /// A JSON Schema that this and all later revisions have to match.
+        #[arg(long, value_name = "FILE")]
+        schema: Option<PathBuf>,
+        /// From now on without a schema.
+        #[arg(long, conflicts_with = "schema")]
+        no_schema: bool,
+        /// Only if this revision is in force; 0: only if there is none.
+        #[arg(long, value_name = "N")]
+        expect: Option<u64>,
+        #[command(flatten)]
+        note: Note,
+    },
+    /// Make the content and schema of an old revision a new one.
+    Rollback {
+        scope: Scope,
+        revision: u64,
+        #[command(flatten)]
+        note: Note,
+    },
+    /// Show what differs between two revisions.
+    Diff {
+        scope: Scope,
+        /// The one before NEW, unless given.
+        old: Option<u64>,
+        /// The one in force, unless given.
+        new: Option<u64>,
+    },
+    /// List revisions, the newest first.
+    History {
+        scope: Scope,
+        /// So many at most.
+        #[arg(long, value_name = "N", default_value_t = 20)]
+        limit: usize,
+    },
+    /// List all documents.
+    List,
+    /// Seal a secret from standard input, and print what to write into a document.
+    Seal,
+    /// List the settings of jobs and processes (streamkeeper.yaml, --set, SET) and of the keeper (zoo.cfg), with their defaults.
+    Keys {
+        /// Only those that have this in their name or description, such as `checkpoint`.
+        #[arg(default_value = "", hide_default_value = true)]
+        word: String,
+    },
+}
+
+#[derive(Args, Debug)]
+struct Note {
+    /// Why.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    comment: String,
+    /// Who; $USER, unless given. With a login it is always who has logged in.
+    #[arg(long)]
+    author: Option<String>,
+}
+
+impl Note {
+    fn author(&self) -> String {
+        let user = || std::env::var("USER").or_else(|_| std::env::var("LOGNAME")).ok();
+        self.author.clone().or_else(user).unwrap_or_else(|| "unknown".into())
+    }
+}
+
+pub(crate) fn run(args: &ConfigArgs) -> Result<(), Failure> {
+    match &args.command {
+        ConfigCommand::Seal => return seal(),
+        ConfigCommand::Keys { word } => return crate::commands::config_keys::run(word, args.json),
+        _ => {}
+    }
+    let target = Target { jobmanager: args.jobmanager.clone(), set: args.set.clone(), json: args.json };
+    let documents = Documents::open(args.zookeeper.as_deref(), &target)?;
+    let outcome = execute(args, &documents);
+    documents.close();
+    outcome
+}
+
+fn execute(args: &ConfigArgs, documents: &Documents) -> Result<(), Failure> {
+    let json = args.json;
+    match &args.command {
+        ConfigCommand::Get { scope, revision } => get(documents, scope, *revision, json),
+        ConfigCommand::Set { scope, data, file, schema, no_schema, expect, note } => {
+            let data = match (data, file) {
+                (Some(text), _) => Some(parse("the content", text)?),
+                (None, Some(path)) => Some(read(path)?),
+                (None, None) => None,
+            };
+            let expected_revision = match data {
+                Some(_) => *expect,
+                None => Some(expect.unwrap_or(in_force(documents, scope)?.revision)),
+            };
+            let schema = match schema {
+                Some(path) => Some(read(path)?),
+                None => no_schema.then_some(Value::Null),
+            };
+            write(
+                documents,
+                scope,
+                note,
+                Change { data, schema, expected_revision, ..Change::default() },
+                json,
+            )
+        }
+        ConfigCommand::Rollback { scope, revision, note } => {
+            write(documents, scope, note, Change { rollback_to: Some(*revision), ..Change::default() }, json)
+        }
+        ConfigCommand::Diff { scope, old, new } => show_diff(documents, scope, *old, *new, json),
+        ConfigCommand::History { scope, limit } => {
+            let lines = documents.history(scope, *limit)?.into_iter().map(|document| match json {
+                true => meta(scope, &document).to_string(),
+                false => line(&document),
+            });
+            print(&lines.map(|line| line + "\n").collect::<String>())
+        }
+        ConfigCommand::List => list(documents, json),
+        ConfigCommand::Seal | ConfigCommand::Keys { .. } => Ok(()),
+    }
+}
+
+fn get(documents: &Documents, scope: &Scope, revision: Option<u64>, json: bool) -> Result<(), Failure> {
+    let document = match revision {
+        Some(revision) => documents.revision(scope, revision)?,
+        None => in_force(documents, scope)?,
+    };
+    if json {
+        let mut shown = meta(scope, &document);
+        shown["schema"] = document.schema.clone().unwrap_or(Value::Null);
+        shown["data"] = shown_of(scope, document.data);
+        return print(&format!("{shown}\n"));
+    }
+    tell(&line(&document));
+    print(&format!("{:#}\n", shown_of(scope, document.data)))
+}
+
+/// A document's data as it may be shown.
+fn shown_of(scope: &Scope, data: Value) -> Value {
+    if *scope == Scope::Alerts { settings::shown(data) } else { data }
+}
+
+/// The revision in force. Tells of a znode whose content is ignored.
+fn in_force(documents: &Documents, scope: &Scope) -> Result<Document, Failure> {
+    let (document, problem) = documents.in_force(scope)?;
+    if let Some(problem) = problem {
+        tell(&format!("warning: {scope}: {problem}"));
+    }
+    Ok(document)
+}
+
+fn write(
+    documents: &Documents,
+    scope: &Scope,
+    note: &Note,
+    change: Change,
+    json: bool,
+) -> Result<(), Failure> {
+    let change = Change { author: Some(note.author()), comment: Some(note.comment.clone()), ..change };
+    let (document, warning) = documents.write(scope, change)?;
+    if let Some(warning) = warning {
+        tell(&format!("warning: {warning}"));
+    }
+    if note.author.as_ref().is_some_and(|author| *author != document.author) {
+        tell(&format!("warning: the author is {}, who has logged in", document.author));
+    }
+    match json {
+        true => print(&format!("{}\n", meta(scope, &document))),
+        false => print(&format!("{scope}: revision {}\n", document.revision)),
+    }
+}
+
+fn show_diff(
+    documents: &Documents,
+    scope: &Scope,
+    old: Option<u64>,
+    new: Option<u64>,
+    json: bool,
+) -> Result<(), Failure> {
+    let new = match new {
+        Some(revision) => documents.revision(scope, revision)?,
+        None => in_force(documents, scope)?,
+    };
+    let before = || -> Result<u64, Failure> {
+        let known = documents.history(scope, MAX_REVISIONS)?;
+        let before = known.iter().map(|document| document.revision).find(|revision| *revision < new.revision);
+        before.ok_or_else(|| {
+            failure(Error::NotFound(format!("{scope} has no revision before {}", new.revision)))
+        })
+    };
+    let old = documents.revision(scope, old.map_or_else(before, Ok)?)?;
+    let whole = |document: &Document| match &document.schema {
+        Some(schema) => json!({"data": shown_of(scope, document.data.clone()), "schema": schema}),
+        None => json!({"data": shown_of(scope, document.data.clone())}),
+    };
+    let changes = diff(&whole(&old), &whole(&new));
+    if json {
+        let changes = changes.iter().map(|c| json!({"path": c.path, "old": c.old, "new": c.new}));
+        let changes: Vec<Value> = changes.collect();
+        return print(&format!(
+            "{}\n",
+            json!({"old": old.revision, "new": new.revision, "changes": changes})
+        ));
+    }
+    tell(&format!("{} -> {}", line(&old), line(&new)));
+    print(&changes.iter().map(|change| format!("{change}\n")).collect::<String>())
+}
+
+fn list(documents: &Documents, json: bool) -> Result<(), Failure> {
+    let mut text = String::new();
+    for Listed { scope, in_force, problem } in documents.list()? {
+        if json {
+            let mut shown =
+                in_force.map_or_else(|| json!({"scope": scope.to_string()}), |d| meta(&scope, &d));
+            shown["problem"] = problem.into();
+            text += &format!("{shown}\n");
+        } else {
+            let revision = in_force.as_ref().map_or_else(|| "no valid revision".into(), line);
+            let problem = problem.map(|problem| format!("\n  problem: {problem}")).unwrap_or_default();
+            text += &format!("{scope}: {revision}{problem}\n");
+        }
+    }
+    print(&text)
+}
+
+fn seal() -> Result<(), Failure> {
+    let key = Key::of_process().map_err(Failure::usage)?.ok_or_else(|| {
+        Failure::usage(format!(
+            "no key is given: set {KEY_ENV} to 64 hex digits, or {KEY_FILE_ENV} to a file with them"
+        ))
+    })?;
+    let text = read_text(Path::new("-"))?;
+    let text = text.strip_suffix('\n').unwrap_or(&text);
+    let sealed = Secret::seal(&Plain::new(text), &key).map_err(Failure::usage)?;
+    print(&format!("{}\n", sealed.to_json()))
+}
+
+/// A revision without its content.
+fn meta(scope: &Scope, document: &Document) -> Value {
+    json!({
+        "scope": scope.to_string(), "revision": document.revision, "author": document.author,
+        "time": document.time, "comment": document.comment,
+    })
+}
+
+/// A revision without its content, for a person.
+fn line(document: &Document) -> String {
+    let author = if document.author.is_empty() { "somebody" } else { &one_line(&document.author) };
+    let mut line = format!("revision {} by {author}", document.revision);
+    if !document.time.is_empty() {
+        line += &format!(" at {}", document.time);
+    }
+    if !document.comment.is_empty() {
+        line += &format!(": {}", one_line(&document.comment));
+    }
+    line
+}
+
+pub(crate) fn failure(error: Error) -> Failure {
+    match error {
+        Error::InvalidName { .. }
+        | Error::InvalidDocument { .. }
+        | Error::InvalidSchema(_)
+        | Error::Secret(_) => Failure::usage(error),
+        // What was found in ZooKeeper, not what was asked for.
+        _ => Failure::job(error),
+    }
+}
+
+fn parse(what: &str, text: &str) -> Result<Value, Failure> {
+    serde_json::from_str(text).map_err(|e| Failure::usage(format!("{what} is no JSON: {e}")))
+}
+
+pub(crate) fn read(path: &Path) -> Result<Value, Failure> {
+    parse(&path.display().to_string(), &read_text(path)?)
+}
+
+fn read_text(path: &Path) -> Result<String, Failure> {
+    let read = if path == Path::new("-") {
+        streamkeeper_text::read(std::io::stdin().lock(), MAX_BYTES as u64)
+    } else {
+        streamkeeper_text::read_file(path, MAX_BYTES as u64)
+    };
+    read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))
+}

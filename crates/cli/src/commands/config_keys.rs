@@ -1,0 +1,209 @@
+//! `streamkeeper config keys`: all settings, with what they are when nobody sets them. The tables of the manual are made of the same rows.
+
+use serde_json::json;
+use streamkeeper_cluster::config as cluster;
+use streamkeeper_dataflow::config as dataflow;
+use streamkeeper_files::settings::{KNOWN, Known};
+use streamkeeper_keeper::config as keeper;
+
+use crate::Failure;
+use crate::output::print;
+
+/// A setting for people.
+struct Row {
+    name: String,
+    default: String,
+    /// With code in backquotes, and links of the manual.
+    help: String,
+}
+
+/// Some settings, in the order of the manual.
+struct List {
+    /// What they are about. Before their table in the manual stands `<!-- settings: NAME -->`.
+    name: &'static str,
+    rows: Vec<Row>,
+}
+
+/// The settings of `streamkeeper.yaml`.
+fn ours() -> Vec<List> {
+    let lists = [
+        ("jobs", dataflow::JOBS),
+        ("restarts", dataflow::RESTARTS),
+        ("sql", streamkeeper_sql::config::SETTINGS),
+        ("zookeeper", dataflow::ZOOKEEPER),
+        ("zookeeper client", dataflow::ZOOKEEPER_CLIENT),
+        ("processes", cluster::PROCESSES),
+        ("tasks", dataflow::TASKS),
+        ("memory", dataflow::MEMORY),
+        ("security", cluster::SECURITY),
+    ];
+    let of = |list: &[dataflow::Setting]| list.iter().filter_map(row).collect();
+    let mut lists: Vec<List> = lists.map(|(name, list)| List { name, rows: of(list) }).into();
+    lists.push(List { name: "s3", rows: KNOWN.iter().map(row_of_s3).collect() });
+    lists
+}
+
+/// Those of `zoo.cfg`.
+fn of_keeper() -> Vec<List> {
+    let row = |key: &keeper::Declared| Row {
+        name: key.name.to_owned(),
+        default: key.default(),
+        help: key.help.to_owned(),
+    };
+    let lists = keeper::DECLARED.iter();
+    lists.map(|(name, list)| List { name, rows: list.iter().map(row).collect() }).collect()
+}
+
+/// `None`: it changes nothing.
+fn row(setting: &dataflow::Setting) -> Option<Row> {
+    let values = match setting.kind {
+        dataflow::Kind::Ignored => return None,
+        dataflow::Kind::OneOf([only]) => format!("only `{only}`"),
+        dataflow::Kind::OneOf(values) => {
+            // Flink has some with and without hyphens.
+            let is_double = |value: &str| values.iter().any(|v| *v != value && v.replace('-', "") == value);
+            let values = values.iter().filter(|value| !is_double(value));
+            values.map(|value| format!("`{value}`")).collect::<Vec<_>>().join(", ")
+        }
+        _ => String::new(),
+    };
+    let older: Vec<String> = setting.older.iter().map(|name| format!("`{name}`")).collect();
+    let older = if older.is_empty() { String::new() } else { format!("also as {}", older.join(", ")) };
+    let parts = [values.as_str(), setting.help, older.as_str()].into_iter().filter(|part| !part.is_empty());
+    Some(Row {
+        name: setting.name.to_owned(),
+        default: if setting.default.is_empty() { setting.otherwise } else { setting.default }.to_owned(),
+        help: parts.collect::<Vec<_>>().join("; "),
+    })
+}
+
+fn row_of_s3(known: &Known) -> Row {
+    Row { name: format!("s3.{}", known.name), default: known.default.to_owned(), help: known.help.to_owned() }
+}
+
+/// A sentence of the manual without its links.
+fn plain(help: &str) -> String {
+    let mut parts = help.split("](");
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        if let Some(begin) = plain.rfind('[') {
+            plain.remove(begin);
+        }
+        plain.push_str(part.split_once(')').map_or("", |(_, rest)| rest));
+    }
+    plain
+}
+
+/// What `streamkeeper sql --help` says of a few settings, a line each.
+pub(crate) fn often_needed() -> String {
+    const NAMES: [&str; 6] = [
+        "parallelism.default",
+        "execution.checkpointing.interval",
+        "execution.checkpointing.dir",
+        "restart-strategy.type",
+        "table.local-time-zone",
+        "high-availability.zookeeper.quorum",
+    ];
+    let rows = ours().into_iter().flat_map(|list| list.rows).filter(|row| NAMES.contains(&&*row.name));
+    let line = |row: Row| {
+        let help = plain(&row.help).replace(". ", "; ").replace(": ", "; ");
+        let begin = help.split("; ").next().unwrap_or_default();
+        let default = if row.default.len() < 20 { format!(" ({})", row.default) } else { String::new() };
+        format!("  {:<34}  {begin}{default}\n", row.name)
+    };
+    rows.map(line).collect()
+}
+
+/// Prints the settings that have a word in their name or in what is said of them.
+pub(crate) fn run(word: &str, json: bool) -> Result<(), Failure> {
+    let word = word.to_lowercase();
+    let mut text = String::new();
+    let lists = ours().into_iter().map(|list| ("streamkeeper.yaml", list));
+    for (file, list) in lists.chain(of_keeper().into_iter().map(|list| ("zoo.cfg", list))) {
+        let is_meant = |row: &Row| format!("{} {}", row.name, row.help).to_lowercase().contains(&word);
+        let found: Vec<Row> = list.rows.into_iter().filter(is_meant).collect();
+        if !found.is_empty() && !json {
+            text += &format!("{}# {file}: {}\n", if text.is_empty() { "" } else { "\n" }, list.name);
+        }
+        for Row { name, default, help } in found {
+            let (default, help) = (plain(&default), plain(&help));
+            text += &match json {
+                true => json!({"file": file, "key": name, "default": default, "help": help}).to_string(),
+                false if help.is_empty() => format!("{name} ({default})"),
+                false => format!("{name} ({default}): {help}"),
+            };
+            text.push('\n');
+        }
+    }
+    match text.is_empty() {
+        true => Err(Failure::usage(format!("no setting has `{word}` in its name or description"))),
+        false => print(&text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Write as _;
+    use std::path::Path;
+
+    use expect_test::expect_file;
+
+    use super::*;
+
+    const BEGIN: &str = "<!-- settings: ";
+    const END: &str = "<!-- end of settings -->";
+
+    fn table(rows: &[Row]) -> String {
+        let mut table = "| key | default | |\n|---|---|---|\n".to_owned();
+        for Row { name, default, help } in rows {
+            let _ = writeln!(table, "| `{name}` | {default} | {help} |");
+        }
+        table
+    }
+
+    /// Keys of Apache's that change nothing, and why.
+    fn idle() -> String {
+        let mut table =
+            "| key | what it does in Apache ZooKeeper, and what is here |\n|---|---|\n".to_owned();
+        for (keys, effect) in keeper::IDLE {
+            let keys: Vec<String> = keys.iter().map(|key| format!("`{key}`")).collect();
+            let _ = writeln!(table, "| {} | {effect} |", keys.join(", "));
+        }
+        for (key, here, effect) in keeper::FIXED {
+            let _ = writeln!(table, "| `{key}={}` | {effect} |", !here);
+        }
+        table
+    }
+
+    /// `UPDATE_EXPECT=1 cargo test -p streamkeeper-cli config_keys` writes them.
+    #[test]
+    fn the_manual_has_all_settings() {
+        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+        for (page, lists, more) in
+            [("keys.md", ours(), None), ("keeper.md", of_keeper(), Some(("idle", idle())))]
+        {
+            let tables = lists.iter().map(|list| (list.name, table(&list.rows)));
+            let mut tables: Vec<(&str, String)> = tables.chain(more).collect();
+            let old = std::fs::read_to_string(docs.join(page)).expect("a page of the manual");
+            let mut parts = old.split(BEGIN);
+            let mut new = parts.next().unwrap_or_default().to_owned();
+            for part in parts {
+                let (name, rest) = part.split_once(" -->\n").expect("the end of a marker");
+                let (_, rest) = rest.split_once(END).expect("the end of the settings");
+                let at = tables.iter().position(|(known, _)| *known == name);
+                let (_, table) =
+                    tables.remove(at.unwrap_or_else(|| panic!("no list {name}, or it is there twice")));
+                let _ = write!(new, "{BEGIN}{name} -->\n{table}{END}{rest}");
+            }
+            expect_file![docs.join(page)].assert_eq(&new);
+            let missing: Vec<&str> = tables.iter().map(|(name, _)| *name).collect();
+            assert!(missing.is_empty(), "{page} lacks the settings of {missing:?}");
+        }
+    }
+
+    #[test]
+    fn links_are_for_the_manual() {
+        assert_eq!(plain("a [b c](d.md#e), [`f`](g): h"), "a b c, `f`: h");
+        assert_eq!(plain("x[1]"), "x[1]");
+    }
+}

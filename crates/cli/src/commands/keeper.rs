@@ -1,0 +1,188 @@
+//! `streamkeeper keeper`: a ZooKeeper-compatible server.
+
+use std::io::{ErrorKind, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use streamkeeper_files::private;
+use streamkeeper_keeper::config::{Config, Ensemble};
+use streamkeeper_keeper::server::Keeper;
+
+use crate::Failure;
+
+/// What `streamkeeper keeper` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  streamkeeper keeper --data-dir data --client-port 2181
+  streamkeeper keeper --config /etc/zookeeper/conf/zoo.cfg
+  streamkeeper keeper --config zoo.cfg --set tickTime=500 --set 4lw.commands.whitelist=*
+
+All keys of ZooKeeper's administrator's guide are known, in zoo.cfg and with --set; those that do not apply are warned of once.
+`streamkeeper config keys` lists them with their defaults.
+A data directory of Apache ZooKeeper 3.5 to 3.9 opens as it is, and goes back. The log goes to standard error; STREAMKEEPER_LOG
+sets its level (info). SIGTERM and SIGINT stop the server cleanly.")]
+pub(crate) struct KeeperArgs {
+    /// A zoo.cfg.
+    #[arg(short, long, value_name = "FILE", required_unless_present = "data_dir")]
+    config: Option<PathBuf>,
+    /// Directory of snapshots and transaction logs: short for --set dataDir=DIR.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// This server's number among the server.N lines, for a directory whose file myid does not say it yet.
+    #[arg(long, value_name = "N", requires = "data_dir")]
+    my_id: Option<u8>,
+    /// Port for clients: short for --set clientPort=PORT. 2181 without --config.
+    #[arg(long, value_name = "PORT")]
+    client_port: Option<u16>,
+    /// Address for clients: short for --set clientPortAddress=HOST. All addresses unless set.
+    #[arg(long, value_name = "HOST")]
+    listen: Option<String>,
+    /// Port of the admin server: short for --set admin.serverPort=PORT. Without --config it does not run unless this is given.
+    #[arg(long, value_name = "PORT")]
+    admin_port: Option<u16>,
+    /// Set a key; may be repeated, and wins over the file.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    set: Vec<String>,
+}
+
+/// Runs the server until it is told to stop.
+pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
+    let pairs = settings(args)?;
+    if let (Some(id), Some(directory)) = (args.my_id, &args.data_dir) {
+        keep_number(id, directory)?;
+    }
+    let (config, warnings) = Config::from_sources(args.config.as_deref(), pairs).map_err(Failure::usage)?;
+    for warning in &warnings {
+        tracing::warn!("{warning}");
+    }
+    // It was read a moment ago; only the admin server shows its text.
+    let text = args
+        .config
+        .as_ref()
+        .and_then(|path| streamkeeper_text::read_file(path, u64::MAX).ok())
+        .unwrap_or_default();
+    let keeper = Keeper::from_config(&config, &text).map_err(Failure::job)?;
+    open_ports(&keeper, &config).iter().for_each(|warning| tracing::warn!("{warning}"));
+    let core = keeper.core().clone();
+    streamkeeper_node::signals::on_end(move || core.stop())
+        .map_err(|error| Failure::job(format!("cannot wait for signals: {error}")))?;
+    let mut out = std::io::stdout();
+    // Whoever closed standard output does not want to know.
+    let _ = writeln!(out, "{}", banner(&keeper, &config));
+    let _ = out.flush();
+    keeper.wait().map_err(Failure::job)
+}
+
+/// Writes the file `myid`, unless there is one: another number would make another server of what the directory has.
+fn keep_number(id: u8, directory: &Path) -> Result<(), Failure> {
+    let path = directory.join("myid");
+    let known = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        read => Some(read.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?),
+    };
+    match known {
+        Some(known) if known.trim() == id.to_string() => Ok(()),
+        Some(known) => Err(Failure::usage(format!(
+            "--my-id {id}: {} belongs to server {}; give that number, or another directory",
+            directory.display(),
+            known.trim()
+        ))),
+        None => private::create_dir_all(directory)
+            .and_then(|()| private::write(&path, format!("{id}\n").as_bytes()))
+            .map_err(|e| Failure::job(format!("cannot write {}: {e}", path.display()))),
+    }
+}
+
+/// What is to be said of ports that strangers may reach, each for itself.
+fn open_ports(keeper: &Keeper, config: &Config) -> Vec<String> {
+    let reached = |address: Option<SocketAddr>| address.filter(|address| !address.ip().is_loopback());
+    let figures = reached(keeper.metrics_address().or(keeper.secure_metrics_address())).map(|address| {
+        format!("the figures on {address} need no login: whoever reaches the port sees how the server does, and names of clients")
+    });
+    let admin = reached(keeper.admin_address()).map(|address| {
+        format!(
+            "the admin server on {address} tells whoever reaches it of the server, its configuration and its clients; admin.serverAddress=127.0.0.1 keeps \
+             it to this machine"
+        )
+    });
+    let is_closed = |ensemble: &Ensemble| {
+        ensemble.tls.as_ref().is_some_and(|tls| tls.dials && !tls.port_unification)
+            || ensemble.sasl.as_ref().is_some_and(|sasl| sasl.required)
+    };
+    let is_local = |ensemble: &Ensemble| {
+        let own = ensemble.members.get(ensemble.id);
+        let is_loopback =
+            |host: &str| host.parse().map_or(host == "localhost", |ip: IpAddr| ip.is_loopback());
+        own.is_some_and(|own| own.addresses.iter().all(|address| is_loopback(&address.host)))
+    };
+    let open = config.ensemble.as_ref().filter(|ensemble| !is_closed(ensemble) && !is_local(ensemble));
+    let between = open.map(|_| {
+        "the ports between servers take whoever reaches them for a server: let only the other servers reach them, or set sslQuorum or \
+         quorum.auth.enableSasl"
+            .to_owned()
+    });
+    let clients = keeper.client_address().and_then(|address| open_port(address, config));
+    clients.into_iter().chain(admin).chain(figures).chain(between).collect()
+}
+
+/// The same of the port for clients.
+fn open_port(address: SocketAddr, config: &Config) -> Option<String> {
+    let is_open = !address.ip().is_loopback() && config.security.enforced_schemes.is_empty();
+    is_open.then(|| {
+        format!(
+            "clients on {address} need no login: whoever reaches the port can read and change all znodes without ACLs. Let only those reach it \
+             who may, or set enforce.auth.enabled and enforce.auth.schemes"
+        )
+    })
+}
+
+fn banner(keeper: &Keeper, config: &Config) -> String {
+    let mut banner = format!("keeper: data in {}", config.data_dir.display());
+    if let Some(address) = keeper.client_address() {
+        banner += &format!("; clients on {address}");
+    }
+    if let Some(address) = keeper.secure_client_address() {
+        banner += &format!("; clients over TLS on {address}");
+    }
+    if let Some(address) = keeper.admin_address() {
+        let https = config.admin.as_ref().is_some_and(|admin| admin.https.is_some());
+        banner += &format!("; admin on {}://{address}/commands", if https { "https" } else { "http" });
+    }
+    if let Some(address) = keeper.metrics_address() {
+        banner += &format!("; figures on http://{address}/metrics");
+    }
+    if let Some(address) = keeper.secure_metrics_address() {
+        banner += &format!("; figures on https://{address}/metrics");
+    }
+    banner
+}
+
+/// The flags as keys.
+fn settings(args: &KeeperArgs) -> Result<Vec<(String, String)>, Failure> {
+    let mut pairs = Vec::new();
+    let mut set = |key: &str, value: String| pairs.push((key.to_owned(), value));
+    if args.config.is_none() {
+        set("clientPort", args.client_port.unwrap_or(2181).to_string());
+        set("admin.enableServer", args.admin_port.is_some().to_string());
+    } else if let Some(port) = args.client_port {
+        set("clientPort", port.to_string());
+    }
+    if let Some(directory) = &args.data_dir {
+        set("dataDir", directory.display().to_string());
+    }
+    if let Some(host) = &args.listen {
+        set("clientPortAddress", host.clone());
+    }
+    if let Some(port) = args.admin_port {
+        set("admin.serverPort", port.to_string());
+    }
+    for pair in &args.set {
+        let (key, value) = pair
+            .split_once('=')
+            .ok_or_else(|| Failure::usage(format!("--set {pair}: write --set KEY=VALUE")))?;
+        set(key, value.to_owned());
+    }
+    Ok(pairs)
+}

@@ -1,0 +1,487 @@
+//! `streamkeeper sql`: runs the statements of a script one after the other, and each job to its end.
+
+use std::collections::BTreeSet;
+use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use streamkeeper_dataflow::Error;
+use streamkeeper_dataflow::config::state_memory;
+use streamkeeper_dataflow::job::{JobHandle, JobStatus, launch};
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_files::disk;
+use streamkeeper_files::path::is_remote;
+use streamkeeper_node::live_config::LiveConfig;
+use streamkeeper_sql::config::Config;
+use streamkeeper_sql::error::SqlError;
+use streamkeeper_sql::parser::{Spanned, Statement, parse_script};
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+
+use crate::Failure;
+use crate::commands::session_file::SessionFile;
+use crate::commands::{explain_analyze, session_file};
+use crate::configuration::{load_configuration, set};
+use crate::output::progress::Totals;
+use crate::output::results::file::Place;
+use crate::output::results::{Format, Results, Settings, file as result_file, listed, terminal};
+use crate::output::screen::tell;
+use crate::output::{print, print_as_arrow, progress};
+use crate::resource_usage::{Usage, process_start_ms};
+
+/// Larger scripts are refused.
+const MAX_SCRIPT_BYTES: u64 = 4 << 20;
+
+/// What `streamkeeper sql` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = format!("\
+Keys are Flink's. Those most often needed:
+{}Keys are taken from streamkeeper.yaml (in this directory, or $STREAMKEEPER_CONF), then --set, then SET statements.
+`streamkeeper config keys` lists them all.
+
+After a crash, run the same script with --from-checkpoint and the checkpoint directory: output goes on exactly
+where it was committed.", super::config_keys::often_needed()))]
+pub(crate) struct SqlArgs {
+    /// File with SQL statements; `-` reads standard input. Without it, and without -e, statements are typed at the terminal.
+    #[arg(short, long, value_name = "FILE", conflicts_with = "execute")]
+    pub(crate) file: Option<PathBuf>,
+    /// SQL statements.
+    #[arg(short, long, value_name = "STATEMENT", allow_hyphen_values = true)]
+    pub(crate) execute: Option<String>,
+    /// Execute this file first: keys, tables, views and functions, but no job.
+    #[arg(short, long, value_name = "FILE")]
+    pub(crate) init: Option<PathBuf>,
+    /// Run the statements on a cluster: the JobManager's REST API.
+    #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
+    pub(crate) jobmanager: Option<String>,
+    /// Where the shell keeps what was typed ($XDG_STATE_HOME/streamkeeper/sql_history).
+    #[arg(long, value_name = "FILE")]
+    pub(crate) history: Option<PathBuf>,
+    /// Set a configuration key; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    pub(crate) set: Vec<String>,
+    /// Subtasks per task: short for --set parallelism.default=N.
+    #[arg(short, long, value_name = "N")]
+    pub(crate) parallelism: Option<u16>,
+    /// Resume from a checkpoint: its `chk-N` directory, or the checkpoint directory of the run (its latest); or from a savepoint.
+    /// Forks the run if it is still alive, or has a newer checkpoint.
+    #[arg(long, value_name = "PATH", visible_alias = "from-savepoint")]
+    pub(crate) from_checkpoint: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) recovery: RecoveryArgs,
+    /// The form of a SELECT's rows: a table at a terminal, and the print connector's lines elsewhere, if nothing is said.
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) format: Option<Format>,
+    /// Write the rows of the script's SELECT to this file: .csv, .tsv, .json, .xlsx, .parquet or .arrow, or .svg and .html for a chart.
+    /// Write the rows of the script's SELECT to this file: .csv, .tsv, .json, .xlsx or .parquet, or .svg, .png and .html for a chart.
+    #[arg(short, long, value_name = "FILE")]
+    pub(crate) output: Option<PathBuf>,
+    /// A file as a table of this name, which is called FILE otherwise; may be repeated.
+    #[arg(long, value_name = "NAME=FILE", value_parser = session_file::table)]
+    pub(crate) table: Vec<(String, String)>,
+    /// Begin with the tables, views, functions and settings that earlier commands with this file have made, and add those of this one.
+    #[arg(long, value_name = "FILE", conflicts_with = "jobmanager")]
+    pub(crate) session: Option<PathBuf>,
+    /// End as by Ctrl-C when standard input is closed: for programs that start this one, and may die before it.
+    #[arg(long, hide = true)]
+    pub(crate) end_with_stdin: bool,
+    /// Print nothing but results and errors.
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+    /// Write what each job did to this file, as JSON lines.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) report: Option<PathBuf>,
+}
+
+/// How a checkpoint or savepoint is begun with.
+#[derive(Args, Debug)]
+pub(crate) struct RecoveryArgs {
+    /// Drop the state of operators that the job does not have (any more), instead of refusing.
+    #[arg(long)]
+    allow_non_restored_state: bool,
+    /// Own the savepoint or checkpoint: delete it when the job does not need it any more.
+    #[arg(long)]
+    claim: bool,
+}
+
+impl RecoveryArgs {
+    /// Sets the keys that these options stand for.
+    pub(crate) fn apply(&self, config: &mut Config) -> Result<(), Failure> {
+        if self.allow_non_restored_state {
+            set(config, "execution.state-recovery.ignore-unclaimed-state", "true")?;
+        }
+        if self.claim {
+            set(config, "execution.state-recovery.claim-mode", "CLAIM")?;
+        }
+        Ok(())
+    }
+}
+
+/// Runs the command.
+pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
+    if args.end_with_stdin {
+        streamkeeper_node::interrupt::when_stdin_closes().map_err(Failure::job)?;
+    }
+    let is_typed = args.file.is_none() && args.execute.is_none() && std::io::stdin().is_terminal();
+    if is_typed || args.jobmanager.is_some() {
+        return crate::shell::run(args, is_typed);
+    }
+    streamkeeper_node::interrupt::cancel_jobs_on_signal();
+    let script = Script::parse(read_script(args.file.as_deref(), args.execute.as_deref())?)?;
+    let init = args.init.as_deref().map(Script::init).transpose()?;
+    let mut session = Session::new(configuration(args)?);
+    if let Some(directory) = args.file.as_deref().and_then(Path::parent) {
+        session.set_script_directory(directory.to_owned());
+    }
+    let kept = args.session.as_deref().map(|path| SessionFile::open(path, &mut session)).transpose()?;
+    session_file::name_tables(&args.table, &mut session)?;
+    let output = output(args, &script.statements)?;
+    let results = Arc::new(Results::default());
+    let mut from_checkpoint = args.from_checkpoint.clone();
+    let mut jobs = 0;
+    let scripts = init.iter().chain([&script]);
+    for (script, statement) in scripts.flat_map(|script| script.statements.iter().map(move |s| (script, s))) {
+        match settings(args, output.as_ref(), session.config()) {
+            None => session.collect_into(None),
+            Some(settings) if settings.changes => session.collect_into(Some(results.clone())),
+            Some(_) => session.collect_final_rows_into(results.clone()),
+        }
+        let result = session.execute(&statement.node);
+        for warning in session.take_warnings() {
+            tracing::warn!("{warning}");
+        }
+        session.take_notes().iter().filter(|_| !args.quiet).for_each(|line| tell(line));
+        // What was found out about files may be why a statement is refused.
+        match result.map_err(|error| script.rejected(&error))? {
+            StatementResult::Ok(message) => {
+                note(args, &message);
+                if let (Some(kept), Some(source)) = (&kept, script.text.get(statement.span.clone())) {
+                    kept.add(&statement.node, source)?;
+                }
+            }
+            StatementResult::Text(text) if args.format == Some(Format::Arrow) => {
+                print_as_arrow(&["result".to_owned()], &[vec![text]])?;
+            }
+            StatementResult::Table { columns, rows } if args.format == Some(Format::Arrow) => {
+                print_as_arrow(&columns, &rows)?;
+            }
+            StatementResult::Text(text) => print(&format!("{text}\n"))?,
+            StatementResult::Table { columns, rows } => {
+                print(&listed(&columns, &rows, args.format))?;
+            }
+            StatementResult::Job(job) if job.analyzes => {
+                print(&explain_analyze::here(*job, session.config(), args.quiet, &|| false)?)?;
+            }
+            StatementResult::Job(job) => {
+                jobs += 1;
+                if jobs > 1 && args.from_checkpoint.is_some() {
+                    return Err(Failure::usage(
+                        "--from-checkpoint is for a script with one job; put its INSERTs into one EXECUTE STATEMENT SET",
+                    ));
+                }
+                let from = from_checkpoint.take().or(session.config().job().recovery_path);
+                run_job(args, *job, session.config(), from, &results, output.as_ref())?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Statements with their text, and the name that errors give it.
+pub(crate) struct Script {
+    pub(crate) text: String,
+    pub(crate) name: Option<String>,
+    statements: Vec<Spanned<Statement>>,
+}
+
+impl Script {
+    fn parse((text, name): (String, Option<String>)) -> Result<Self, Failure> {
+        let mut script = Self { text, name, statements: Vec::new() };
+        script.statements = parse_script(&script.text).map_err(|error| script.rejected(&error))?;
+        Ok(script)
+    }
+
+    fn rejected(&self, error: &SqlError) -> Failure {
+        Failure::usage(error.render(&self.text, self.name.as_deref()))
+    }
+
+    /// What a session begins with. As in Flink, no job is in it.
+    pub(crate) fn init(path: &Path) -> Result<Self, Failure> {
+        let script = Self::parse(read_script(Some(path), None)?)?;
+        let is_job = |statement: &Statement| match statement {
+            Statement::Query(_)
+            | Statement::Insert(_)
+            | Statement::StatementSet(_)
+            | Statement::BeginStatementSet
+            | Statement::Execute(_)
+            | Statement::ExecutePlan(_) => true,
+            Statement::CompilePlan { execute, .. } => *execute,
+            Statement::CreateTable(create) => create.as_query.is_some(),
+            _ => false,
+        };
+        match script.statements.iter().find(|statement| is_job(&statement.node)) {
+            None => Ok(script),
+            Some(Spanned { line, .. }) => Err(Failure::usage(format!(
+                "{}:{line}: --init is for keys, tables, views and functions; what runs a job belongs into the script",
+                path.display()
+            ))),
+        }
+    }
+}
+
+/// The file that a result goes to, and the form that it has there.
+fn output(args: &SqlArgs, statements: &[Spanned<Statement>]) -> Result<Option<(PathBuf, Format)>, Failure> {
+    let Some(path) = &args.output else { return Ok(None) };
+    let queries = statements.iter().filter(|statement| matches!(statement.node, Statement::Query(_))).count();
+    if queries != 1 {
+        return Err(Failure::usage(format!(
+            "--output takes the rows of one SELECT, and there are {queries}: run each by itself"
+        )));
+    }
+    let format = match args.format {
+        Some(format) => format,
+        None => result_file::format_of(path).map_err(Failure::usage)?.unwrap_or(Format::Table),
+    };
+    Ok(Some((path.clone(), format)))
+}
+
+/// How rows are shown; `None`: as the print connector prints them.
+fn settings(args: &SqlArgs, output: Option<&(PathBuf, Format)>, config: &Config) -> Option<Settings> {
+    match output {
+        Some((_, format)) => Some(Settings::new(*format, None, config)),
+        None => terminal::settings(args.format, config),
+    }
+}
+
+/// The text, and the name that errors give it.
+pub(crate) fn read_script(
+    file: Option<&Path>,
+    execute: Option<&str>,
+) -> Result<(String, Option<String>), Failure> {
+    if let Some(text) = execute {
+        return Ok((text.to_owned(), None));
+    }
+    let path = file.map_or_else(|| PathBuf::from("-"), Path::to_path_buf);
+    let name = path.display().to_string();
+    let read = if name == "-" {
+        streamkeeper_text::read(std::io::stdin().lock(), MAX_SCRIPT_BYTES)
+    } else {
+        streamkeeper_text::read_file(&path, MAX_SCRIPT_BYTES)
+    };
+    let mut text = read.map_err(|e| Failure::usage(format!("cannot read {name}: {e}")))?;
+    // Lines that end as on old Macs: a comment would reach to the end of the script.
+    if !text.contains('\n') {
+        text = text.replace('\r', "\n");
+    }
+    Ok((text, Some(if name == "-" { "<stdin>".into() } else { name })))
+}
+
+/// The file's keys, then those of the command line.
+pub(crate) fn configuration(args: &SqlArgs) -> Result<Config, Failure> {
+    let mut config = match args.jobmanager {
+        Some(_) => crate::commands::cluster::configuration(&args.set)?,
+        None => load_configuration(&args.set)?,
+    };
+    if let Some(path) = &args.from_checkpoint {
+        // For EXPLAIN.
+        set(&mut config, "execution.state-recovery.path", &path.display().to_string())?;
+    }
+    if let Some(parallelism) = args.parallelism {
+        set(&mut config, "parallelism.default", &parallelism.to_string())?;
+    }
+    args.recovery.apply(&mut config)?;
+    Ok(config)
+}
+
+/// Starts a job, with the configuration documents that it reads; gives its name as well. What a person should know of it is told, if not
+/// `quiet`.
+pub(crate) fn start(
+    planned: PlannedJob,
+    config: &Config,
+    from: Option<&Path>,
+    quiet: bool,
+) -> Result<(String, JobHandle), Failure> {
+    let (settings, implied) = &config.job_of(&planned.graph);
+    if !quiet {
+        let earlier = if from.is_none() { planned.earlier_output() } else { BTreeSet::new() };
+        earlier.iter().chain(implied).for_each(|line| tell(line));
+    }
+    let name = settings.name.clone().unwrap_or(planned.name);
+    let documents = Some(&planned.config_documents).filter(|documents| !documents.is_empty());
+    let open = |documents| LiveConfig::open(config, &name, documents);
+    let live = documents.map(open).transpose().map_err(Failure::live_config)?;
+    let snapshot = live.as_ref().map(LiveConfig::snapshot).transpose().map_err(Failure::live_config)?;
+    let snapshot = snapshot.unwrap_or_default();
+    // That of the first job counts for the process.
+    if !StateMemory::is_configured() {
+        state_memory(config, None).configure();
+    }
+    let mut job = launch(planned.graph, &name, settings, from, snapshot).map_err(Failure::job)?;
+    if let Some(live) = live {
+        let following = live.follow(job.reconfigurer()).map_err(Failure::live_config)?;
+        job.keep(Box::new(following));
+    }
+    Ok((name, job))
+}
+
+fn run_job(
+    args: &SqlArgs,
+    planned: PlannedJob,
+    config: &Config,
+    from: Option<PathBuf>,
+    results: &Results,
+    output: Option<&(PathBuf, Format)>,
+) -> Result<(), Failure> {
+    let started = Instant::now();
+    let query = planned.query.as_ref();
+    let is_query = query.is_some();
+    let shown = query.and_then(|query| Some((query, settings(args, output, config)?)));
+    if query.is_some_and(|query| query.changelog && query.bounded) && shown.is_none() && !args.quiet {
+        tell(
+            "The rows are changes, as +I[…]. --format csv, json or table gives the final ones, and --output FILE writes them",
+        );
+    }
+    let mut place = None;
+    let limit = query.and_then(|query| query.limit);
+    let mut config = config.clone();
+    if let Some((query, settings)) = &shown {
+        let out = match output {
+            Some((path, _)) => {
+                let failed = |e| Failure::usage(format!("cannot write {}: {e}", path.display()));
+                let (created, out) = Place::create(path, !query.bounded).map_err(failed)?;
+                place = Some(created);
+                out
+            }
+            None => terminal::output(),
+        };
+        results.begin(query, settings, out).map_err(Failure::usage)?;
+        // Rows that were shown would come again.
+        set(&mut config, "restart-strategy.type", "none")?;
+    }
+    let is_shown = shown.is_some();
+    if let Some(path) = &from {
+        note(args, &format!("Resuming from {}", path.display()));
+    }
+    let (name, job) = start(planned, &config, from.as_deref(), args.quiet)?;
+    if !args.quiet && !is_shown {
+        progress::print_tasks(&name, &job.vertices());
+    }
+    let is_limit_reached = || limit.is_some_and(|limit| Totals::of(&job.vertices()).rows_out >= limit);
+    let is_satisfied = || (is_shown && results.is_satisfied()) || is_limit_reached();
+    progress::follow(&job, args.quiet, is_satisfied);
+    let is_satisfied = is_satisfied();
+    let elapsed = started.elapsed();
+    let usage = Usage::now();
+    if !args.quiet && !is_shown {
+        progress::print_summary(&name, &job, elapsed, usage);
+    }
+    if is_shown {
+        warn_of_gaps(&job);
+    }
+    if let Some(path) = &args.report {
+        report(path, &name, &job, elapsed, usage)
+            .map_err(|e| Failure::job(format!("cannot write the report {}: {e}", path.display())))?;
+    }
+    let checkpoints = job.checkpoints().map(Path::to_path_buf);
+    let ended = job.wait();
+    let is_over = match &ended {
+        Ok(JobStatus::Finished) => true,
+        Ok(JobStatus::Canceled) => is_satisfied,
+        _ => false,
+    };
+    // All that the query has to say was said: nobody goes on from its last checkpoint.
+    if let (true, true, Some(checkpoints)) = (is_query, is_over, checkpoints) {
+        remove_checkpoints(&checkpoints);
+    }
+    match ended {
+        Ok(_) if is_over => {
+            results.finish().map_err(Failure::job)?;
+            place
+                .map_or(Ok(()), Place::keep)
+                .map_err(|e| Failure::job(format!("cannot write the result: {e}")))
+        }
+        Ok(status) => Err(Failure::job(format!("job {name} ended as {status:?}"))),
+        Err(error) => Err(job_failure(&name, &error)),
+    }
+}
+
+/// Removes the checkpoints of a run. What cannot be removed stays, and harms nobody.
+pub(crate) fn remove_checkpoints(run: &Path) {
+    let removed = match is_remote(run) {
+        true => disk::all_below(run)
+            .and_then(|files| files.iter().try_for_each(|(file, _)| disk::remove_file(file))),
+        false => std::fs::remove_dir_all(run),
+    };
+    if let Err(error) = removed {
+        tracing::debug!("the checkpoints in {} stay: {error}", run.display());
+    }
+}
+
+/// Whoever reads the rows alone is told what is not in them.
+fn warn_of_gaps(job: &JobHandle) {
+    let (mut late, mut malformed) = (0, 0);
+    for metrics in job.vertices().iter().flat_map(|vertex| &vertex.subtasks) {
+        late += metrics.num_late_records_dropped.get();
+        malformed += metrics.num_records_in_errors.get();
+    }
+    if late > 0 {
+        tracing::warn!("{late} late rows are left out");
+    }
+    if malformed > 0 {
+        tracing::warn!("{malformed} malformed fields or records are NULL or left out");
+    }
+}
+
+fn job_failure(name: &str, error: &Error) -> Failure {
+    Failure::job(format!("job {name} failed in {error}"))
+}
+
+fn report(
+    path: &std::path::Path,
+    name: &str,
+    job: &JobHandle,
+    elapsed: Duration,
+    usage: Usage,
+) -> std::io::Result<()> {
+    let vertices = job.vertices();
+    let totals = Totals::of(&vertices);
+    let first_rows =
+        vertices.iter().flat_map(|v| &v.subtasks).map(|m| m.first_row_at.get()).filter(|at| *at > 0);
+    let first_row = first_rows.min().zip(process_start_ms()).map(|(row, start)| row - start);
+    let tasks: Vec<serde_json::Value> = vertices
+        .iter()
+        .map(|vertex| {
+            let subtasks: Vec<serde_json::Value> = vertex
+                .subtasks
+                .iter()
+                .map(|metrics| {
+                    serde_json::Value::Object(
+                        metrics.snapshot().map(|(k, v)| (k.into(), v.into())).into_iter().collect(),
+                    )
+                })
+                .collect();
+            serde_json::json!({ "name": vertex.name, "subtasks": subtasks })
+        })
+        .collect();
+    let line = serde_json::json!({
+        "job": name,
+        "status": format!("{:?}", job.status()),
+        "wall_s": elapsed.as_secs_f64(),
+        "cpu_s": usage.cpu_s,
+        "peak_bytes": usage.peak_bytes,
+        "rows_in": totals.rows_in,
+        "rows_out": totals.rows_out,
+        "first_row_after_start_ms": first_row,
+        "checkpoints": job.metrics().number_of_completed_checkpoints.get(),
+        "tasks": tasks,
+    });
+    let mut file = std::fs::File::options().create(true).append(true).open(path)?;
+    writeln!(file, "{line}")
+}
+
+fn note(args: &SqlArgs, message: &str) {
+    if !args.quiet && !message.is_empty() && std::io::stderr().is_terminal() {
+        tell(message);
+    }
+}

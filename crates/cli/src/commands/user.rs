@@ -1,0 +1,189 @@
+//! `streamkeeper user`: who may use the REST API of a cluster with a password or a certificate.
+
+use std::io::{BufRead, IsTerminal};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use streamkeeper_cluster::access::Role;
+use streamkeeper_cluster::access::password::Hashed;
+use streamkeeper_cluster::access::users::{Proof, Users};
+use streamkeeper_files::private;
+
+use crate::Failure;
+use crate::commands::cluster::configuration;
+use crate::output::print;
+
+/// The key that names the file.
+const FILE: &str = "security.rest.users";
+
+/// What `streamkeeper user` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Roles, each with the rights of those before it:
+  see          look at jobs, events, logs and settings
+  operate      run, stop and change jobs and tables
+  administer   change configuration documents
+Passwords are asked for, or read from standard input; the file holds salted sums of them. JobManagers follow the file while they run.
+  streamkeeper user add ann --role operate --file users
+  streamkeeper jobmanager --set security.rest.users=users")]
+pub(crate) struct UserArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// Add a user, or give one another password or role.
+    Add {
+        /// The name; of a certificate, whom it is for: `CN=prometheus,O=Example`.
+        name: String,
+        /// What the user may do.
+        #[arg(long, value_name = "see|operate|administer", default_value = "see")]
+        role: Role,
+        /// The user has a certificate with this name, and no password.
+        #[arg(long)]
+        certificate: bool,
+        #[command(flatten)]
+        place: Place,
+    },
+    /// Remove a user.
+    Remove {
+        /// The name.
+        name: String,
+        #[command(flatten)]
+        place: Place,
+    },
+    /// List the users with their roles.
+    List {
+        #[command(flatten)]
+        place: Place,
+    },
+}
+
+#[derive(Args, Debug)]
+struct Place {
+    /// The file of users (security.rest.users).
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Set a configuration key; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    set: Vec<String>,
+}
+
+impl Place {
+    fn path(&self) -> Result<PathBuf, Failure> {
+        if let Some(file) = &self.file {
+            return Ok(file.clone());
+        }
+        let config = configuration(&self.set)?;
+        let named = config.get(FILE).map(PathBuf::from);
+        named.ok_or_else(|| Failure::usage(format!("no file of users is named: use --file, or set {FILE}")))
+    }
+}
+
+/// Changes or shows the file.
+pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
+    match &args.command {
+        Command::Add { name, role, certificate, place } => {
+            let path = place.path()?;
+            // A file that is broken is told before anybody types a password.
+            read(&path, true)?;
+            let proof = match certificate {
+                true => Proof::Certificate,
+                false => {
+                    let hashed = Hashed::new(&password(name)?);
+                    Proof::Password(hashed.map_err(Failure::job)?)
+                }
+            };
+            change(&path, true, |users| users.set(name, *role, proof).map_err(Failure::usage))?;
+            print(&format!("{name} has the role `{role}` in {}\n", path.display()))
+        }
+        Command::Remove { name, place } => {
+            let path = place.path()?;
+            change(&path, false, |users| match users.remove(name) {
+                true => Ok(()),
+                false => Err(Failure::usage(format!("there is no user {name} in {}", path.display()))),
+            })?;
+            print(&format!("{name} is no user any more in {}\n", path.display()))
+        }
+        Command::List { place } => {
+            let users = read(&place.path()?, false)?;
+            let line = |(name, role, proof): (&str, Role, &Proof)| {
+                let by = if *proof == Proof::Certificate { "certificate" } else { "password" };
+                format!("{:10}  {by:11}  {name}\n", role.name())
+            };
+            print(&users.iter().map(line).collect::<String>())
+        }
+    }
+}
+
+/// Reads the file, changes it and writes it, while nobody else does so.
+fn change(
+    path: &Path,
+    new: bool,
+    change: impl FnOnce(&mut Users) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let _turn = private::turn(private::directory(path));
+    let mut users = read(path, new)?;
+    change(&mut users)?;
+    write(path, &users)
+}
+
+/// `new`: there need not be a file yet.
+fn read(path: &Path, new: bool) -> Result<Users, Failure> {
+    let wrong = |problem: &dyn std::fmt::Display| Failure::usage(format!("{}: {problem}", path.display()));
+    match std::fs::read_to_string(path) {
+        Ok(text) => text.parse().map_err(|problem: String| wrong(&problem)),
+        Err(error) if new && error.kind() == std::io::ErrorKind::NotFound => Ok(Users::default()),
+        Err(error) => Err(wrong(&error)),
+    }
+}
+
+fn write(path: &Path, users: &Users) -> Result<(), Failure> {
+    let wrong = |error| Failure::job(format!("cannot write {}: {error}", path.display()));
+    private::write(path, users.to_string().as_bytes()).map_err(wrong)
+}
+
+/// Asks for a password; what is typed is not shown.
+fn password(name: &str) -> Result<String, Failure> {
+    if !std::io::stdin().is_terminal() {
+        return line().and_then(accept);
+    }
+    let first = ask(&format!("Password of {name}: "))?;
+    match ask("Again: ")? == first {
+        true => accept(first),
+        false => Err(Failure::usage("the two passwords differ")),
+    }
+}
+
+fn accept(password: String) -> Result<String, Failure> {
+    if password.is_empty() { Err(Failure::usage("the password is empty")) } else { Ok(password) }
+}
+
+fn line() -> Result<String, Failure> {
+    let mut line = String::new();
+    let read = std::io::stdin().lock().read_line(&mut line);
+    read.map_err(|error| Failure::job(format!("the password cannot be read: {error}")))?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+#[cfg(unix)]
+fn ask(question: &str) -> Result<String, Failure> {
+    use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+    let failed = |error: rustix::io::Errno| Failure::job(format!("the terminal cannot be set up: {error}"));
+    crate::output::screen::tell(question);
+    let terminal = std::io::stdin();
+    let shown = tcgetattr(&terminal).map_err(failed)?;
+    let mut hidden = shown.clone();
+    hidden.local_modes.remove(LocalModes::ECHO);
+    tcsetattr(&terminal, OptionalActions::Flush, &hidden).map_err(failed)?;
+    let answer = line();
+    tcsetattr(&terminal, OptionalActions::Flush, &shown).map_err(failed)?;
+    answer
+}
+
+#[cfg(not(unix))]
+fn ask(question: &str) -> Result<String, Failure> {
+    crate::output::screen::tell(question);
+    line()
+}

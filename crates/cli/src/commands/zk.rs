@@ -1,0 +1,108 @@
+//! `streamkeeper zk`: a shell for ZooKeeper servers. Its options are zkCli's, with one dash, so they are read by the shell itself.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use streamkeeper_dataflow::config::{ZOOKEEPER_QUORUM, is_of_zookeeper_client};
+use streamkeeper_keeper::shell::{Options, Shell};
+use streamkeeper_zk_client::client::Servers;
+
+use crate::Failure;
+use crate::commands::cluster;
+use crate::output::screen;
+
+/// What `streamkeeper zk` is asked to do.
+#[derive(Args, Debug)]
+#[command(
+    override_usage = Options::USAGE,
+    after_help = "\
+Options:
+  -server HOSTS        host:port[,host:port…][/chroot]; otherwise the ZooKeeper of the cluster that the configuration names or that runs on this
+                       machine, or localhost:2181
+  -client-configuration FILE
+                       settings of ZooKeeper's clients: zookeeper.client.secure=true for a port with TLS, zookeeper.ssl.*, and
+                       java.security.auth.login.config for a login by SASL. Those of the cluster's configuration count for its own servers
+  -Dzookeeper.KEY=VALUE
+                       one such setting. $CLIENT_JVMFLAGS may have them, too, as for zkCli
+  -timeout MS          session timeout to ask for (30000)
+  -r                   take a read-only server as well
+  -waitforconnection   go on trying to connect until the timeout is over
+
+Without a command, commands are read from the terminal or a pipe; `help` lists them. Examples:
+  streamkeeper zk ls -R /
+  streamkeeper zk -server zk1:2181,zk2:2181/app get -s /config
+  streamkeeper zk watch /config
+  streamkeeper zk -server zk1:2182 -client-configuration client.properties ls /
+  streamkeeper zk backup --data-dir /var/lib/zookeeper /backups/monday
+  streamkeeper zk -client-configuration client.properties backup --admin https://zk1:8080 /backups/tuesday
+
+Exit codes: 0 success, 1 the (last) command failed, 2 the options are wrong."
+)]
+pub(crate) struct ZkArgs {
+    /// Options and command.
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
+    words: Vec<String>,
+}
+
+/// Fills in what nobody has said: the servers of the cluster that the configuration names or that runs here, and how to get to them.
+fn complete(options: &mut Options) -> Result<(), Failure> {
+    let config = if options.servers.is_empty() {
+        let config = cluster::configuration(&[])?;
+        cluster::zookeeper_and_login(config, None, None).ok().map(|(config, _)| config)
+    } else {
+        // Servers that are named can be reached whatever is configured.
+        cluster::configuration(&[]).ok()
+    };
+    let quorum = config.as_ref().and_then(|config| config.get(ZOOKEEPER_QUORUM));
+    if options.servers.is_empty() {
+        // Without a cluster it is zkCli's.
+        options.servers = quorum.unwrap_or("localhost:2181").to_owned();
+    }
+    // How the cluster gets to its ZooKeeper says nothing of other servers.
+    if let Some((config, quorum)) = config.as_ref().zip(quorum)
+        && is_among(&options.servers, quorum)
+    {
+        let settings = config.entries().iter().filter(|(key, _)| is_of_zookeeper_client(key));
+        options.defaults = settings.map(|(key, value)| (key.clone(), value.clone())).collect();
+        options.login = streamkeeper_cluster::config::sasl(config).map_err(Failure::usage)?;
+    }
+    Ok(())
+}
+
+/// Whether all `servers` are of the quorum.
+fn is_among(servers: &str, quorum: &str) -> bool {
+    let (Ok(servers), Ok(quorum)) = (servers.parse::<Servers>(), quorum.parse::<Servers>()) else {
+        return false;
+    };
+    servers.hosts().iter().all(|server| quorum.hosts().contains(server))
+}
+
+pub(crate) fn run(args: &ZkArgs) -> ExitCode {
+    match Options::parse(&args.words) {
+        Ok(mut options) => {
+            if let Err(failure) = complete(&mut options) {
+                screen::tell(&failure.message);
+                return ExitCode::from(failure.code);
+            }
+            match Shell::run(options) {
+                true => ExitCode::SUCCESS,
+                false => ExitCode::from(1),
+            }
+        }
+        Err(problem) => {
+            eprintln!("error: {problem}\nusage: {}", Options::USAGE);
+            ExitCode::from(2)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_counts_for_its_own_servers() {
+        assert!(is_among("b:2181/x", "a,b,c/app") && is_among("a,c", "a:2181,b,c"));
+        assert!(!is_among("a:2182", "a") && !is_among("a,d", "a,b") && !is_among("", "a"));
+    }
+}

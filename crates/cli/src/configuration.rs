@@ -1,0 +1,38 @@
+//! Loads a command's configuration from `streamkeeper.yaml` and `--set`.
+
+use streamkeeper_cluster::config::is_of_processes;
+use streamkeeper_dataflow::config::file;
+use streamkeeper_sql::config::{self, Config};
+
+use crate::Failure;
+
+/// The file's keys, then those that `--set` gives, as KEY=VALUE.
+pub(crate) fn load_configuration(pairs: &[String]) -> Result<Config, Failure> {
+    load_configuration_into(config::new(), pairs)
+}
+
+/// As [`load_configuration`], with the keys that `config` knows.
+pub fn load_configuration_into(mut config: Config, pairs: &[String]) -> Result<Config, Failure> {
+    if let Some(path) = file::path() {
+        for (key, value) in file::read(&path).map_err(Failure::usage)? {
+            set(&mut config, &key, &value)?;
+        }
+    }
+    for entry in pairs {
+        let (key, value) = entry
+            .split_once('=')
+            .ok_or_else(|| Failure::usage(format!("--set {entry}: write it as --set key=value")))?;
+        set(&mut config, key.trim(), value.trim())?;
+    }
+    streamkeeper_files::settings::configure(config.entries());
+    Ok(config)
+}
+
+pub(crate) fn set(config: &mut Config, key: &str, value: &str) -> Result<(), Failure> {
+    let warning = config.set(key, value).map_err(Failure::usage)?;
+    // What is for a cluster's processes is for them alone, and a file may be for all.
+    if let Some(warning) = warning.filter(|_| !is_of_processes(key)) {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
+}

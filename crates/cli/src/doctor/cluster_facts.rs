@@ -1,0 +1,162 @@
+//! What JobManagers say of themselves and of their cluster.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+use streamkeeper_dataflow::config::{Config, without_scheme};
+use streamkeeper_files::disk::check_remote;
+use streamkeeper_files::path::is_remote;
+use streamkeeper_net::blocking::Method;
+
+use super::facts::{AlertFacts, ClusterFacts, Facts};
+use super::processes::S3;
+use crate::Failure;
+use crate::rest_client::Rest;
+
+/// How long a JobManager may take.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Answers are no longer, in bytes.
+const MAX_ANSWER_BYTES: usize = 16 << 20;
+
+/// JobManagers that are asked.
+const MAX_ASKED: usize = 32;
+
+/// How JobManagers are asked.
+pub(super) fn way(config: &Config) -> Result<Rest, Failure> {
+    Rest::new(config, PATIENCE, MAX_ANSWER_BYTES, None)
+}
+
+/// A path's answer, and the time of its `Date` in milliseconds since 1970.
+fn get(rest: &Rest, address: &str, path: &str) -> Result<(Value, Option<i64>), String> {
+    let answer = rest.ask(address, &Method::GET, path, None).map_err(|e| e.reason.to_string())?;
+    let date = answer.headers.get("date").and_then(|date| date.to_str().ok());
+    let date = date.and_then(|date| chrono::DateTime::parse_from_rfc2822(date).ok());
+    let date = date.map(|date| date.timestamp_millis());
+    let value: Value =
+        serde_json::from_slice(&answer.body).map_err(|_| "it is not a JobManager's REST API".to_owned())?;
+    if !answer.status.is_success() {
+        let reason = value["errors"][0].as_str().map_or_else(|| answer.status.to_string(), str::to_owned);
+        return Err(reason);
+    }
+    Ok((value, date))
+}
+
+/// What the cluster of a JobManager says.
+pub(super) fn cluster(rest: &Rest, address: &str) -> Result<ClusterFacts, String> {
+    let told = |path| {
+        get(rest, address, path).map(|(value, _)| value).map_err(|error| format!("{address}: {error}"))
+    };
+    let entries = told("/jobmanager/config")?;
+    let entry =
+        |entry: &Value| Some((entry["key"].as_str()?.to_owned(), entry["value"].as_str()?.to_owned()));
+    let overview = told("/overview")?;
+    let number = |key: &str| overview[key].as_i64().unwrap_or_default();
+    let mut facts = ClusterFacts {
+        address: address.to_owned(),
+        configuration: entries.as_array().into_iter().flatten().filter_map(entry).collect(),
+        slots: number("slots-total"),
+        free_slots: number("slots-available"),
+        running_jobs: number("jobs-running"),
+        checkpoint_file_system: None,
+        checkpoint_problem: None,
+        // A JobManager of another version may have none.
+        alerts: told("/v1/streamkeeper/alerts").ok().and_then(|told| alerts(&told)),
+        tables: told("/v1/streamkeeper/tables")
+            .map(|told| crate::commands::cluster::tables::of(&told))
+            .unwrap_or_default(),
+    };
+    facts.checkpoint_file_system = facts.checkpoint_directory().and_then(file_system);
+    let directory = facts.checkpoint_directory().filter(|directory| is_remote(directory));
+    facts.checkpoint_problem = directory
+        .and_then(|directory| check_remote(Path::new(directory)).err())
+        .map(|error| error.to_string());
+    Ok(facts)
+}
+
+/// Causes, and what follows from each.
+fn alerts(told: &Value) -> Option<Vec<AlertFacts>> {
+    let alert = |alert: &Value| {
+        let text = |key: &str| alert[key].as_str().unwrap_or_default().to_owned();
+        let brings = alert["brings"].as_object().into_iter().flatten();
+        let brings: Vec<String> = brings.map(|(rule, count)| format!("{count} x {rule}")).collect();
+        let follows =
+            if brings.is_empty() { String::new() } else { format!("; from it follow {}", brings.join(", ")) };
+        AlertFacts {
+            rule: text("rule"),
+            is_error: alert["severity"] == "error",
+            text: text("text") + &follows,
+            means: text("means"),
+            change: text("change"),
+        }
+    };
+    Some(told["causes"].as_array()?.iter().map(alert).collect())
+}
+
+/// Asks each JobManager for its version and its time.
+pub(super) fn job_managers(rest: &Rest, facts: &mut Facts) {
+    for manager in facts.job_managers.iter_mut().take(MAX_ASKED).filter(|m| !m.rest_address.is_empty()) {
+        let now = chrono::Utc::now().timestamp_millis();
+        match get(rest, &manager.rest_address, "/v1/streamkeeper/leader") {
+            Ok((value, date)) => {
+                let version = value["version"].as_str().unwrap_or("an older one");
+                manager.version = Some(Ok(version.to_owned()));
+                manager.problem = value["problem"].as_str().map(str::to_owned);
+                manager.warning = value["warning"].as_str().map(str::to_owned);
+                manager.clock_ms = date.map(|date| date - now);
+            }
+            Err(reason) => manager.version = Some(Err(reason)),
+        }
+    }
+}
+
+impl ClusterFacts {
+    /// Where its checkpoints are; `None`: it is not configured.
+    pub(super) fn checkpoint_directory(&self) -> Option<&str> {
+        let keys = ["execution.checkpointing.dir", "state.checkpoints.dir", "high-availability.storageDir"];
+        keys.iter().find_map(|key| self.configuration.get(*key)).map(String::as_str)
+    }
+}
+
+/// The type of the file system that a directory of this machine is on, or that it is in S3.
+fn file_system(directory: &str) -> Option<String> {
+    let directory = without_scheme(directory);
+    if is_remote(directory) {
+        return Some(S3.to_owned());
+    }
+    let mounts = std::fs::read_to_string("/proc/mounts").ok()?;
+    std::path::Path::new(directory).exists().then_some(())?;
+    mounted(&mounts, directory)
+}
+
+fn mounted(mounts: &str, directory: &str) -> Option<String> {
+    let parts = |line: &str| {
+        let mut words = line.split(' ').skip(1).map(str::to_owned);
+        Some((unescaped(&words.next()?), words.next()?))
+    };
+    let holds = |(place, _): &(String, String)| std::path::Path::new(directory).starts_with(place);
+    let found = mounts.lines().filter_map(parts).filter(holds);
+    found.max_by_key(|(place, _)| place.len()).map(|(_, kind)| kind)
+}
+
+/// A path as it is: the list of mounts has blanks and the like as three octal digits behind a backslash.
+fn unescaped(text: &str) -> String {
+    let special = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\043", "#"), ("\\134", "\\")];
+    special.iter().fold(text.to_owned(), |text, (code, character)| text.replace(code, character))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_innermost_mount_counts() {
+        let mounts = "/dev/a / ext4 rw 0 0\nserver:/x /shared nfs4 rw 0 0\n";
+        assert_eq!(mounted(mounts, "/shared/checkpoints").as_deref(), Some("nfs4"));
+        assert_eq!(mounted(mounts, "/sharedx").as_deref(), Some("ext4"));
+        assert_eq!(mounted("", "/a"), None);
+        let blank = "/dev/a / ext4 rw 0 0\n/dev/b /my\\040disk xfs rw 0 0\n";
+        assert_eq!(mounted(blank, "/my disk/checkpoints").as_deref(), Some("xfs"));
+    }
+}

@@ -1,0 +1,318 @@
+//! `streamkeeper doctor --security`: the list of docs/cluster.md (Hardening), gone through: pure but for the permissions of directories on this
+//! machine.
+
+use std::path::Path;
+
+use serde_json::json;
+use streamkeeper_cluster::has_plain_passwords;
+use streamkeeper_dataflow::config::without_scheme;
+use streamkeeper_files::path::is_remote;
+use streamkeeper_files::private::is_open_to_others;
+use streamkeeper_node::NO_SECRET_KEY;
+
+use super::facts::{ClusterFacts, Facts, JobManagerFacts, ServerFacts, host};
+
+/// What is to be said of a line of the list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Ok,
+    NotOk,
+    Unknown,
+}
+
+impl State {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::NotOk => "not ok",
+            Self::Unknown => "cannot be told",
+        }
+    }
+}
+
+/// A line of the list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Item {
+    state: State,
+    /// As the manual has it.
+    check: &'static str,
+    seen: String,
+    /// What to do; empty when all is well.
+    change: String,
+}
+
+fn ok(check: &'static str, seen: impl Into<String>) -> Item {
+    Item { state: State::Ok, check, seen: seen.into(), change: String::new() }
+}
+
+fn not_ok(check: &'static str, seen: impl Into<String>, change: &str) -> Item {
+    Item { state: State::NotOk, check, seen: seen.into(), change: change.to_owned() }
+}
+
+fn unknown(check: &'static str, seen: impl Into<String>, change: &str) -> Item {
+    Item { state: State::Unknown, ..not_ok(check, seen, change) }
+}
+
+const LOGIN: &str = "security.rest.users, which `streamkeeper user add` writes; or security.rest.oidc.*";
+const REST_TLS: &str = "security.ssl.rest.enabled, with security.ssl.rest.cert and .key";
+const INTERNAL_TLS: &str =
+    "security.ssl.internal.enabled, with security.ssl.internal.cert, .key and .ca, on all hosts";
+const ZNODES: &str = "with users, `standalone` sees to it at its next start; hosts: security.hosts.secret; other clusters: \
+                      high-availability.zookeeper.client.digest and .acl: creator";
+const PORTS: &str = "a firewall that lets only the cluster's hosts reach the ports for clients (2181) and between keepers (2888, 3888)";
+const PASSWORDS: &str = "STREAMKEEPER_SECRET_KEY_FILE for all JobManagers and TaskManagers, or security.hosts.secret; then create the tables and submit \
+                         the jobs again";
+const FILES: &str = "chmod 700, and UMask=0077 for the service";
+const AUDIT: &str = "env.log.dir, or security.rest.audit-log: PATH";
+
+/// The list, in the manual's order.
+pub(super) fn go_through(facts: &Facts) -> Vec<Item> {
+    let mut items = match &facts.cluster {
+        Ok(cluster) => of_cluster(cluster, facts),
+        Err(reason) => {
+            let checks =
+                [("login", LOGIN), ("rest", REST_TLS), ("processes", INTERNAL_TLS), ("audit", AUDIT)];
+            let seen = format!("the JobManager's configuration is not known: {reason}");
+            checks.map(|(check, change)| unknown(check, seen.as_str(), change)).into()
+        }
+    };
+    items.insert(items.len().min(3), znodes(facts));
+    items.insert(items.len().min(4), keepers(facts));
+    items.insert(items.len().min(5), passwords(facts));
+    items.insert(items.len().min(6), files(facts));
+    items
+}
+
+fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<Item> {
+    let get = |key: &str| cluster.configuration.get(key).map(String::as_str);
+    let is_true = |key| get(key).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    let is_local =
+        |key| get(key).is_none_or(|host| matches!(host, "localhost" | "::1") || host.starts_with("127."));
+    let rest_tls = is_true("security.ssl.rest.enabled");
+    let has_login = get("security.rest.users").or(get("security.rest.oidc.issuer")).is_some()
+        || rest_tls && is_true("security.ssl.rest.authentication-enabled");
+    let local_workers = facts
+        .task_managers
+        .iter()
+        .all(|worker| matches!(host(&worker.address), "localhost" | "127.0.0.1" | "[::1]"));
+    let has_log = get("env.log.dir").is_none_or(|directory| !directory.eq_ignore_ascii_case("none"));
+    let audit = get("security.rest.audit-log").map_or(has_log, |path| !path.eq_ignore_ascii_case("none"));
+    vec![
+        match has_login {
+            true => ok("login", "the REST API asks for a login"),
+            false => not_ok(
+                "login",
+                "whoever reaches the REST API can run jobs, with the rights of the processes",
+                LOGIN,
+            ),
+        },
+        match (rest_tls, is_local("rest.bind-address")) {
+            (true, _) => ok("rest", "the REST API speaks TLS"),
+            (false, true) => ok("rest", "the REST API is reached from its own machine only"),
+            (false, false) => {
+                not_ok("rest", "passwords for the REST API can be read on the network", REST_TLS)
+            }
+        },
+        match (is_true("security.ssl.internal.enabled"), is_local("jobmanager.bind-host") && local_workers) {
+            (true, _) => {
+                ok("processes", "JobManagers and TaskManagers speak TLS, with certificates on both sides")
+            }
+            (false, true) => {
+                ok("processes", "JobManagers and TaskManagers are reached from their own machine only")
+            }
+            (false, false) => not_ok(
+                "processes",
+                "who reaches the ports of JobManagers and TaskManagers can take part",
+                INTERNAL_TLS,
+            ),
+        },
+        match (has_login, audit) {
+            (true, true) => ok("audit", "changes are in the audit log, with their users"),
+            (false, true) => not_ok("audit", "without a login the audit log names nobody", LOGIN),
+            (_, false) => not_ok("audit", "there is no audit log", AUDIT),
+        },
+    ]
+}
+
+fn znodes(facts: &Facts) -> Item {
+    let znodes = &facts.znodes;
+    match (znodes.open.as_slice(), &facts.session) {
+        ([first, ..], _) => not_ok(
+            "znodes",
+            format!("anybody may write to {} znodes, such as {first}", znodes.open.len()),
+            ZNODES,
+        ),
+        ([], Some(Ok(_))) if znodes.there => {
+            ok("znodes", "what the cluster keeps in ZooKeeper is for itself")
+        }
+        _ if !znodes.refused.is_empty() => {
+            ok("znodes", "who has no login may not look at what the cluster keeps in ZooKeeper")
+        }
+        _ => unknown("znodes", "ZooKeeper, or the cluster in it, was not found", ZNODES),
+    }
+}
+
+fn keepers(facts: &Facts) -> Item {
+    let has = |key| facts.cluster.as_ref().is_ok_and(|cluster| cluster.configuration.contains_key(key));
+    let is_local = |address: &str| matches!(host(address), "localhost" | "127.0.0.1" | "[::1]");
+    match facts.servers.as_slice() {
+        [] => unknown("keepers", "no server of ZooKeeper is known", PORTS),
+        servers if servers.iter().all(|server| is_local(&server.address)) && facts.ensemble.len() < 2 => {
+            ok("keepers", "ZooKeeper is used on its own machine")
+        }
+        servers
+            if has("security.hosts.secret") && servers.iter().all(|server| is_of_hosts(facts, server)) =>
+        {
+            ok("keepers", "only hosts with the common secret can join the keepers")
+        }
+        _ => unknown("keepers", "who reaches the ports of ZooKeeper is not seen from here", PORTS),
+    }
+}
+
+/// Whether a server may be one that `--hosts` has started: it is this project's, and beside a JobManager.
+fn is_of_hosts(facts: &Facts, server: &ServerFacts) -> bool {
+    let is_beside = |manager: &JobManagerFacts| host(&manager.rpc_address) == host(&server.address);
+    server.version().is_some_and(|version| version.contains("-streamkeeper-"))
+        && facts.job_managers.iter().any(is_beside)
+}
+
+fn passwords(facts: &Facts) -> Item {
+    let plain = facts.statements.iter().filter(|statement| has_plain_passwords(statement)).count();
+    let managers = facts.job_managers.iter().map(|manager| &manager.warning);
+    let mut told = managers.chain(facts.task_managers.iter().map(|worker| &worker.warning)).flatten();
+    match plain {
+        0 if told.any(|told| told.contains(NO_SECRET_KEY)) => {
+            not_ok("passwords", "processes have no key to seal passwords in SQL", PASSWORDS)
+        }
+        0 if facts.znodes.there => ok("passwords", "no password in SQL can be read in ZooKeeper"),
+        0 => unknown("passwords", "no statements were found", PASSWORDS),
+        plain => not_ok(
+            "passwords",
+            format!("{plain} statements in ZooKeeper have passwords that can be read"),
+            PASSWORDS,
+        ),
+    }
+}
+
+fn files(facts: &Facts) -> Item {
+    const KEYS: [&str; 4] = [
+        "execution.checkpointing.dir",
+        "execution.checkpointing.savepoint-dir",
+        "high-availability.storageDir",
+        "env.log.dir",
+    ];
+    let configured = facts
+        .cluster
+        .iter()
+        .flat_map(|cluster| KEYS.iter().filter_map(|key| cluster.configuration.get(*key)));
+    let local = configured
+        .map(|path| without_scheme(path))
+        .filter(|path| !is_remote(path) && Path::new(path).is_dir());
+    let (open, closed): (Vec<&str>, Vec<&str>) = local.partition(|path| is_open_to_others(Path::new(path)));
+    let told =
+        facts.task_managers.iter().filter_map(|worker| worker.warning.as_ref()).flat_map(|told| told.lines());
+    match told.filter(|told| told.contains("chmod 700")).chain(open).next() {
+        Some(open) if open.starts_with('/') => {
+            not_ok("files", format!("other users of this machine can look into {open}"), FILES)
+        }
+        Some(told) => not_ok("files", told, FILES),
+        None if !facts.task_managers.is_empty() || !closed.is_empty() => {
+            ok("files", "no TaskManager has data that other users can look at")
+        }
+        None => {
+            unknown("files", "no TaskManager was found, and the directories are not on this machine", FILES)
+        }
+    }
+}
+
+/// How many lines are not as they should be.
+pub(super) fn wrong(items: &[Item]) -> usize {
+    items.iter().filter(|item| item.state == State::NotOk).count()
+}
+
+/// For people.
+pub(super) fn as_text(items: &[Item]) -> String {
+    let line = |item: &Item| {
+        let change = if item.change.is_empty() {
+            String::new()
+        } else {
+            format!("{:27}change: {}\n", "", item.change)
+        };
+        format!("{:14}  {:9}  {}\n{change}", item.state.name(), item.check, item.seen)
+    };
+    items.iter().map(line).collect()
+}
+
+/// For scripts.
+pub(super) fn as_json(items: &[Item]) -> String {
+    let of = |item: &Item| json!({ "state": item.state.name(), "check": item.check, "seen": item.seen, "change": item.change });
+    format!("{}\n", json!({ "security": items.iter().map(of).collect::<Vec<_>>() }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::facts::{TaskManagerFacts, ZnodeFacts};
+    use super::*;
+
+    const CHECKS: [&str; 8] =
+        ["login", "rest", "processes", "znodes", "keepers", "passwords", "files", "audit"];
+
+    fn states(facts: &Facts) -> Vec<State> {
+        let items = go_through(facts);
+        assert_eq!(items.iter().map(|item| item.check).collect::<Vec<_>>(), CHECKS);
+        assert!(items.iter().all(|item| (item.state == State::Ok) == item.change.is_empty()), "{items:?}");
+        items.into_iter().map(|item| item.state).collect()
+    }
+
+    fn facts(configuration: &[(&str, &str)]) -> Facts {
+        let configuration =
+            configuration.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        Facts {
+            cluster: Ok(ClusterFacts { configuration, ..ClusterFacts::default() }),
+            servers: vec![ServerFacts { address: "a:2181".into(), ..ServerFacts::default() }],
+            task_managers: vec![TaskManagerFacts { address: "a:1".into(), ..TaskManagerFacts::default() }],
+            znodes: ZnodeFacts { there: true, open: vec!["/x".into()], ..ZnodeFacts::default() },
+            ..Facts::new("1")
+        }
+    }
+
+    #[test]
+    fn the_manual_has_the_same_list() {
+        let manual = include_str!("../../../../docs/cluster.md");
+        let listed: Vec<&str> =
+            manual.lines().filter_map(|line| line.strip_prefix("- [ ] **")?.split("**").next()).collect();
+        assert_eq!(listed, CHECKS);
+    }
+
+    #[test]
+    fn an_open_cluster_is_told_everything_and_a_closed_one_nothing() {
+        use State::{NotOk, Ok as Fine, Unknown};
+        let mut open = facts(&[("rest.bind-address", "0.0.0.0"), ("jobmanager.bind-host", "0.0.0.0")]);
+        open.statements = vec!["CREATE TABLE t WITH ('password' = 'x')".into()];
+        assert_eq!(states(&open), [NotOk, NotOk, NotOk, NotOk, Unknown, NotOk, Fine, NotOk]);
+        open.task_managers[0].warning = Some("Other users can look into /x: chmod 700 /x".into());
+        assert_eq!(states(&open)[6], NotOk);
+        let mut closed = facts(&[
+            ("security.rest.users", "users"),
+            ("security.ssl.rest.enabled", "true"),
+            ("security.ssl.internal.enabled", "true"),
+            ("security.hosts.secret", "******"),
+        ]);
+        closed.znodes.open.clear();
+        closed.session = Some(Err("refused".into()));
+        closed.znodes.refused = vec!["/x".into()];
+        closed.job_managers =
+            vec![JobManagerFacts { rpc_address: "a:6123".into(), ..JobManagerFacts::default() }];
+        assert_eq!(
+            states(&closed)[4],
+            Unknown,
+            "somebody else's servers have a secret of their own, or none"
+        );
+        let version = "Zookeeper version: 3.9.4-streamkeeper-1, built on a day\n";
+        closed.servers[0].words.insert("srvr", Some(version.into()));
+        assert_eq!(states(&closed), [Fine; 8]);
+        closed.job_managers[0].warning = Some(NO_SECRET_KEY.into());
+        assert_eq!((states(&closed)[5], wrong(&go_through(&closed))), (NotOk, 1));
+        assert_eq!(states(&Facts::new("1")), [Unknown; 8]);
+    }
+}

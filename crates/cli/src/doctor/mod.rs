@@ -1,0 +1,127 @@
+//! `streamkeeper doctor`: what is wrong with a cluster and its ZooKeeper, or soon will be, and what to change.
+//!
+//! First everything is looked at (`zookeeper_facts`, `cluster_facts`: what may fail there is itself a fact), then judged. Invariant: nothing stays that was
+//! made for it: the one znode that is written to is ephemeral, and deleted.
+//!
+//! - `facts`: what was seen; `finding`: what follows, and how it is printed
+//! - `zookeeper_facts`: the servers, by four-letter words, the admin server and sessions; `cluster_facts`: the JobManagers
+//! - `servers`, `ensemble`, `znodes`, `processes`: the judgement, by topic (pure)
+//! - `alerts`: what the cluster itself finds wrong with its jobs; `tables`: whether materialized tables can be read
+//! - `slots`: databases that keep their log for nobody; `stuck_tasks`: tasks that do not stop
+//! - `hardening`: what a cluster is closed by, for `--security`
+
+mod alerts;
+mod cluster_facts;
+mod ensemble;
+mod facts;
+mod finding;
+mod hardening;
+mod processes;
+mod servers;
+mod slots;
+mod stuck_tasks;
+mod tables;
+mod znodes;
+mod zookeeper_facts;
+
+use clap::Args;
+use serde_json::Value;
+use streamkeeper_cluster::config::ClusterConfig;
+use streamkeeper_dataflow::config::Config;
+
+use self::cluster_facts::way;
+use self::facts::Facts;
+use self::finding::{Finding, Severity};
+pub(crate) use self::slots::slots_of;
+use crate::Failure;
+use crate::commands::cluster::configuration;
+use crate::commands::cluster::rest_address;
+use crate::commands::cluster::zookeeper;
+use crate::output::print;
+
+/// What `streamkeeper doctor` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Without options it looks at the ZooKeeper and the cluster that the configuration names. Each finding says what was seen, why it
+matters, and what to change. Exit codes: 0 no error was found (there may be warnings), 1 one was, 2 it was asked wrongly.")]
+pub(crate) struct DoctorArgs {
+    /// The ZooKeeper servers, all of them; otherwise those of the configuration, or of the JobManager.
+    #[arg(long, value_name = "HOST:PORT,…")]
+    zookeeper: Option<String>,
+    /// A JobManager's REST API; otherwise that of the configuration, or the leader that ZooKeeper names.
+    #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
+    jobmanager: Option<String>,
+    /// Set a configuration key; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Go through the list by which a cluster is closed to strangers: each line is ok, not ok, or cannot be told.
+    #[arg(long)]
+    security: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Looks, judges and prints.
+pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
+    let config = configuration(&args.set)?;
+    let facts = gather(args.zookeeper.as_deref(), args.jobmanager.clone(), config)?;
+    if args.security {
+        let items = hardening::go_through(&facts);
+        print(&if args.json { hardening::as_json(&items) } else { hardening::as_text(&items) })?;
+        return match hardening::wrong(&items) {
+            0 => Ok(()),
+            wrong => Err(Failure::job(format!("{wrong} of {} are not ok", items.len()))),
+        };
+    }
+    let findings = judge(&facts);
+    print(&if args.json { finding::as_json(&findings) } else { finding::as_text(&findings) })?;
+    let errors = findings.iter().filter(|finding| finding.severity == Severity::Error).count();
+    match errors {
+        0 => Ok(()),
+        1 => Err(Failure::job("1 error was found")),
+        errors => Err(Failure::job(format!("{errors} errors were found"))),
+    }
+}
+
+/// The same for a client without a command line, of the cluster that a JobManager's configuration names.
+pub(crate) fn examine(config: Config) -> Result<Value, String> {
+    let facts = gather(None, None, config).map_err(|failure| failure.message)?;
+    serde_json::from_str(&finding::as_json(&judge(&facts))).map_err(|error| error.to_string())
+}
+
+fn judge(facts: &Facts) -> Vec<Finding> {
+    let by_topic = [
+        servers::judge,
+        ensemble::judge,
+        znodes::judge,
+        processes::judge,
+        alerts::judge,
+        stuck_tasks::judge,
+        slots::judge,
+        tables::judge,
+    ];
+    by_topic.iter().flat_map(|judge| judge(facts)).collect()
+}
+
+fn gather(servers: Option<&str>, jobmanager: Option<String>, config: Config) -> Result<Facts, Failure> {
+    let mut facts = Facts::new(env!("CARGO_PKG_VERSION"));
+    let config = match zookeeper(config.clone(), servers, jobmanager.as_deref()) {
+        Ok(config) => config,
+        // That the JobManager does not answer is itself to be found.
+        Err(_) if ClusterConfig::new(config.clone()).quorum().is_some() => config,
+        Err(failure) => return Err(failure),
+    };
+    let cluster = ClusterConfig::new(config.clone());
+    let layout = cluster.layout().map_err(Failure::usage)?;
+    let options = cluster.zookeeper().map_err(Failure::usage)?;
+    options.validate().map_err(Failure::usage)?;
+    zookeeper_facts::zookeeper(&mut facts, &options, &layout);
+    facts.slots = slots::look(&facts.statements);
+    facts.cluster = match jobmanager.map_or_else(|| rest_address(&config), Ok) {
+        Ok(address) => cluster_facts::cluster(&way(&config)?, &address),
+        Err(failure) => Err(failure.message.trim_start_matches("error: ").to_owned()),
+    };
+    cluster_facts::job_managers(&way(&config)?, &mut facts);
+    Ok(facts)
+}

@@ -1,0 +1,80 @@
+//! Whether the materialized tables can be read. Pure.
+
+use streamkeeper_cluster::TableStatus;
+
+use super::facts::Facts;
+use super::finding::Finding;
+use crate::output::numbers::{count, size};
+
+const CHECK: &str = "tables";
+
+/// Checkpoints of a table are ten seconds apart at most: rows that are older than this, in milliseconds, are held up.
+const OLD_MS: u64 = 60_000;
+
+pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
+    let tables = facts.cluster.as_ref().map_or(&[][..], |cluster| &cluster.tables);
+    let mut findings: Vec<Finding> = tables.iter().filter_map(fault).collect();
+    if findings.is_empty() && !tables.is_empty() {
+        let (rows, bytes) =
+            (tables.iter().filter_map(|of| of.rows).sum(), tables.iter().filter_map(|of| of.bytes).sum());
+        let seen = format!(
+            "materialized tables can be read: {}, with {} rows in {}",
+            tables.len(),
+            count(rows),
+            size(bytes)
+        );
+        findings.push(Finding::ok(CHECK, seen));
+    }
+    findings
+}
+
+fn fault(TableStatus { table, jobid, state, age_ms, problem, .. }: &TableStatus) -> Option<Finding> {
+    let (look, old) =
+        (format!("`streamkeeper info {jobid}` says what holds its job up"), "queries get old rows");
+    Some(match (problem, age_ms) {
+        (Some(problem), _) => Finding::error(
+            CHECK,
+            format!("{table} cannot be read: {problem}"),
+            "queries of it fail, and jobs that follow it wait",
+            look,
+        ),
+        _ if state == "SUSPENDED" => Finding::warn(
+            CHECK,
+            format!("{table} is suspended"),
+            old,
+            format!("ALTER MATERIALIZED TABLE {table} RESUME"),
+        ),
+        (_, Some(age)) if *age > OLD_MS => {
+            Finding::warn(CHECK, format!("the rows of {table} are {} s old", age / 1000), old, look)
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::facts::ClusterFacts;
+    use super::super::finding::Severity::{Error, Ok as Fine, Warn};
+    use super::*;
+
+    #[test]
+    fn a_table_that_cannot_be_read_is_an_error_and_an_old_one_a_warning() {
+        let told = |state: &str, age_ms: u64, problem: Option<&str>| {
+            let table = json!({ "database": "d", "name": "t", "jobid": "ab", "state": state, "age_ms": age_ms, "problem": problem });
+            let cluster = Ok(ClusterFacts {
+                tables: vec![serde_json::from_value(table).unwrap()],
+                ..ClusterFacts::default()
+            });
+            judge(&Facts { cluster, ..Facts::new("1") })[0].severity
+        };
+        let all = [
+            told("RUNNING", 900, None),
+            told("RUNNING", 61_000, None),
+            told("SUSPENDED", 0, None),
+            told("FAILED", 0, Some("no")),
+        ];
+        assert_eq!(all, [Fine, Warn, Warn, Error]);
+    }
+}

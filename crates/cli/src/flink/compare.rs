@@ -1,0 +1,224 @@
+//! `streamkeeper compare`: a script here and in Flink, and the first rows that only one of them has.
+//!
+//! Invariants: nothing is written, neither here nor there. Nothing runs of a script that cannot be compared as a whole.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use clap::Args;
+use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_connectors::schema::Field;
+use streamkeeper_dataflow::job::JobStatus;
+use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS};
+use streamkeeper_sql::parser::Statement;
+use streamkeeper_sql::session::{PlannedJob, Session};
+
+use super::difference::{self, Difference, Row};
+use super::gateway::{Error, ZONE};
+use super::http::Http;
+use super::plan::{Part, Plan, Planned, order, targets};
+use super::queries::only_queries;
+use super::report::{report, tell_of_types};
+use super::rows::Rows;
+use super::script::Translated;
+use super::session::{Remote, Script, interruption};
+use crate::Failure;
+use crate::commands::sql::{read_script, start};
+use crate::configuration::load_configuration;
+use crate::output::{print, progress};
+
+/// Exit codes beside 0 and 2.
+const DIFFERENT: u8 = 1;
+const FAILED: u8 = 3;
+
+/// What `streamkeeper compare` is asked to do.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Compares the final rows of each SELECT, and those of the query of each INSERT: nothing is written to tables. The order counts as far as an
+ORDER BY gives one. All tables must end.
+
+Exit codes: 0 all rows are equal, 1 some differ, 2 the script or an option is wrong or cannot be compared, 3 one of the two has no result.")]
+pub(crate) struct CompareArgs {
+    /// File with SQL statements; `-` reads standard input.
+    #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present = "execute")]
+    file: Option<PathBuf>,
+    /// SQL statements.
+    #[arg(short, long, value_name = "STATEMENT", allow_hyphen_values = true)]
+    execute: Option<String>,
+    /// The SQL Gateway of the Flink cluster, as http://HOST:PORT.
+    #[arg(long, value_name = "URL")]
+    target: String,
+    /// Set a configuration key, here and there; may be repeated.
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Subtasks per task, here and there: short for --set parallelism.default=N.
+    #[arg(short, long, value_name = "N")]
+    parallelism: Option<u16>,
+}
+
+/// Compares all results of a script.
+pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
+    let parallelism = args.parallelism.map(|parallelism| format!("parallelism.default={parallelism}"));
+    let set: Vec<String> = args.set.iter().cloned().chain(parallelism).collect();
+    let config = load_configuration(&set)?;
+    let whole = Script::new(read_script(args.file.as_deref(), args.execute.as_deref())?)?;
+    let script = whole.with_text(only_queries(&whole.text, &whole.statements))?;
+    let translated = script.translated(&config)?;
+    let http = Http::new(&args.target, &config).map_err(Failure::usage)?;
+    let mut session = script.session(config.clone());
+    let mut plan = Plan { script: &script, session: &mut session, written: HashMap::new() };
+    let targets = targets(&whole);
+    let parts: Vec<Part> = script
+        .statements
+        .iter()
+        .map(|statement| plan.part(statement, targets.get(&statement.span.start)))
+        .collect::<Result<_, _>>()
+        .map_err(|error| script.reject(&error))?;
+    if !parts.iter().any(|part| matches!(part, Part::Compare(_))) {
+        return Err(Failure::usage(
+            "the script has neither a SELECT nor an INSERT: there is nothing to compare",
+        ));
+    }
+    let properties = script.properties(&config, &set)?;
+    let interrupted = interruption()?;
+    // Settings begin anew, and follow the script.
+    let mut session = script.session(config);
+    let remote = Remote::open(http, &properties, interrupted.clone())?;
+    let (mut total, mut equal, mut failed) = (0, 0, 0);
+    for ((statement, translated), part) in script.statements.iter().zip(&translated).zip(parts) {
+        let mut both = Both { remote: &remote, session: &mut session, interrupted: &interrupted };
+        let explain = |error| Remote::explain(&script, statement, translated, error);
+        let query = match part {
+            Part::Skip => continue,
+            Part::Do => {
+                both.execute(&statement.node, translated).map_err(explain)?;
+                continue;
+            }
+            Part::Compare(query) => query,
+        };
+        total += 1;
+        let title = format!("{}: {}", script.place(statement.line), query.title);
+        let order = match &statement.node {
+            Statement::Query(ast) => order(ast, &query.columns),
+            _ => Vec::new(),
+        };
+        let columns = query.columns.clone();
+        let compared = both.compare(*query, translated, &order);
+        if interrupted.load(Ordering::Relaxed) {
+            return Err(Error::Interrupted.into());
+        }
+        match compared.map_err(explain) {
+            Ok(difference) => {
+                equal += usize::from(difference.is_none());
+                print(&report(&title, &columns, &difference))?;
+            }
+            Err(failure) => {
+                failed += 1;
+                crate::output::screen::tell(&format!("{title}: not compared\n{}", failure.message));
+            }
+        }
+    }
+    if equal == total {
+        return Ok(());
+    }
+    let message = match failed {
+        0 => format!("{} of {total} results are different", total - equal),
+        _ => format!(
+            "{} of {total} results are different, and {failed} could not be compared",
+            total - equal - failed
+        ),
+    };
+    Err(Failure { message, code: if failed > 0 { FAILED } else { DIFFERENT } })
+}
+
+/// Here and there.
+struct Both<'a> {
+    remote: &'a Remote,
+    session: &'a mut Session,
+    interrupted: &'a AtomicBool,
+}
+
+impl Both<'_> {
+    /// Executes a statement there that has no rows.
+    fn execute(&mut self, statement: &Statement, translated: &Translated) -> Result<(), Error> {
+        match statement {
+            // It goes with the statements.
+            Statement::Set(Some((key, value))) if key == ZONE => {
+                self.session.set(key, value).map_err(Failure::usage)?;
+                return Ok(());
+            }
+            Statement::Set(_) | Statement::Reset(_) => drop(self.session.execute(statement)),
+            _ => {}
+        }
+        self.remote.prepare(translated, self.session)?;
+        if let Some(text) = &translated.text {
+            self.remote.gateway.execute(text, &self.remote.settings(self.session))?.pages(|_| Ok(true))?;
+        }
+        if matches!(statement, Statement::Reset(_)) {
+            self.remote.gateway.give_instants()?;
+        }
+        Ok(())
+    }
+
+    fn compare(&self, query: Planned, translated: &Translated, order: &[usize]) -> Result<Difference, Error> {
+        let Planned { columns, job, config, rows, .. } = query;
+        self.here(job, &config)?;
+        let (here, is_ordered) = rows.finish(&columns, &config)?;
+        let (there, is_ordered_there) = self.there(translated, &columns, &config)?;
+        let order = if is_ordered && is_ordered_there { order } else { &[] };
+        Ok(difference::compare(&columns, here, there, order))
+    }
+
+    fn here(&self, job: PlannedJob, config: &Config) -> Result<(), Failure> {
+        let mut config = config.clone();
+        // Rows that were taken would come again.
+        config.set("restart-strategy.type", "none").map_err(Failure::usage)?;
+        let (_, job) = start(job, &config, None, true)?;
+        progress::follow(&job, true, || self.interrupted.load(Ordering::Relaxed));
+        match job.wait() {
+            Ok(JobStatus::Finished) => Ok(()),
+            Ok(status) => Err(Failure::job(format!("the query here ended as {status:?}"))),
+            Err(error) => Err(Failure::job(format!("the query here failed in {error}"))),
+        }
+    }
+
+    fn there(
+        &self,
+        translated: &Translated,
+        columns: &[Field],
+        config: &Config,
+    ) -> Result<(Vec<Row>, bool), Error> {
+        self.remote.prepare(translated, self.session)?;
+        let Some(text) = &translated.text else { return Ok((Vec::new(), true)) };
+        self.remote.run(self.session, |settings| self.rows(text, settings, columns, config))
+    }
+
+    fn rows(
+        &self,
+        text: &str,
+        settings: &BTreeMap<String, String>,
+        columns: &[Field],
+        config: &Config,
+    ) -> Result<(Vec<Row>, bool), Error> {
+        let max_rows = usize::try_from(config.integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX);
+        let (rows, mut found) = (Rows::default(), None);
+        self.remote.gateway.execute(text, settings)?.pages(|page| {
+            if found.is_none() {
+                if page.columns.len() != columns.len() {
+                    return Err(Failure::job(format!(
+                        "Flink gives {} columns, and here there are {}",
+                        page.columns.len(),
+                        columns.len()
+                    )));
+                }
+                tell_of_types(columns, &page.columns);
+                rows.begin(&page.columns, max_rows).map_err(Failure::job)?;
+                found = Some(page.columns.clone());
+            }
+            rows.rows(page.rows).map_err(Failure::job)?;
+            Ok(true)
+        })?;
+        Ok(rows.finish(&found.unwrap_or_default(), config)?)
+    }
+}

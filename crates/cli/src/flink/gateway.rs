@@ -1,0 +1,233 @@
+//! A session of a Flink cluster's SQL Gateway, over its REST API.
+//!
+//! Invariants: the session ends with its value here, however the command ends. Each page of a result is taken once, in order. Instants come in UTC,
+//! whatever the zone of the statement: the gateway gives them in the local time of the session, which two instants can share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::http::Http;
+use super::response::{self, Cause, Page, Unreadable, page};
+use crate::Failure;
+
+/// How long is waited before a result is asked for again: at first, and at most.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+
+/// Versions of the API that are understood, the best first.
+const VERSIONS: [&str; 3] = ["V4", "V3", "V2"];
+
+/// The zone of a statement: it goes with each, and is not the session's.
+pub(super) const ZONE: &str = "table.local-time-zone";
+
+/// What the gateway says when JSON has no form for a type.
+const NO_JSON: &str = "Could not map response to JSON";
+
+/// Why there is no result.
+#[derive(Debug)]
+pub(super) enum Error {
+    /// The user does not wait any longer.
+    Interrupted,
+    /// Flink refused the statement, or its job failed.
+    Refused(Cause),
+    /// The gateway cannot be spoken with.
+    Gateway(String),
+    /// Nobody could take the rows.
+    Here(Failure),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Here(failure)
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Interrupted => Self { message: "Interrupted".into(), code: 1 },
+            Error::Refused(cause) => Self::job(format!("Flink: {}", cause.message)),
+            Error::Gateway(reason) => Self::job(reason),
+            Error::Here(failure) => failure,
+        }
+    }
+}
+
+/// A session that is open.
+pub(super) struct Gateway {
+    http: Http,
+    /// `/v4/sessions/HANDLE`; empty: there is none yet.
+    session: String,
+    /// The gateway's configuration, as the session began with it.
+    pub(super) properties: BTreeMap<String, String>,
+    interrupted: Arc<AtomicBool>,
+}
+
+/// A statement that is executed.
+pub(super) struct Operation<'a> {
+    gateway: &'a Gateway,
+    path: String,
+}
+
+impl Gateway {
+    /// Opens a session with these properties. `interrupted` is set by a user who does not wait any longer.
+    pub(super) fn open(
+        http: Http,
+        properties: &BTreeMap<String, String>,
+        interrupted: Arc<AtomicBool>,
+    ) -> Result<Self, Error> {
+        let mut gateway = Self { http, session: String::new(), properties: BTreeMap::new(), interrupted };
+        let versions = match gateway.json(Method::GET, "/api_versions", None) {
+            // A JobManager of Flink's, perhaps.
+            Err(Error::Refused(_)) => return Err(gateway.is_none()),
+            versions => versions?,
+        };
+        let known = |version: &&&str| {
+            versions["versions"].as_array().into_iter().flatten().any(|known| known == **version)
+        };
+        let version = VERSIONS.iter().find(known).ok_or_else(|| gateway.is_none())?.to_lowercase();
+        let body = json!({ "sessionName": "streamkeeper", "properties": properties });
+        let opened = gateway.json(Method::POST, &format!("/{version}/sessions"), Some(&body))?;
+        gateway.session = format!("/{version}/sessions/{}", gateway.handle(&opened, "sessionHandle")?);
+        let known = gateway.json(Method::GET, &gateway.session, None)?;
+        gateway.properties =
+            serde_json::from_value(known["properties"].clone()).map_err(|_| gateway.is_none())?;
+        gateway.give_instants()?;
+        Ok(gateway)
+    }
+
+    /// Lets the gateway give instants in UTC. It forgets that with `RESET`.
+    pub(super) fn give_instants(&self) -> Result<(), Error> {
+        self.execute(&format!("SET '{ZONE}' = 'UTC'"), &BTreeMap::new())?.pages(|_| Ok(true))
+    }
+
+    /// The server's host.
+    pub(super) fn host(&self) -> &str {
+        self.http.host()
+    }
+
+    /// Begins a statement, with settings that hold for it alone.
+    pub(super) fn execute(
+        &self,
+        statement: &str,
+        settings: &BTreeMap<String, String>,
+    ) -> Result<Operation<'_>, Error> {
+        let body = json!({ "statement": statement, "executionConfig": settings });
+        let begun = self.json(Method::POST, &format!("{}/statements", self.session), Some(&body))?;
+        let path = format!("{}/operations/{}", self.session, self.handle(&begun, "operationHandle")?);
+        Ok(Operation { gateway: self, path })
+    }
+
+    /// Waits, as long as the user does.
+    pub(super) fn pause(&self, time: Duration) -> Result<(), Error> {
+        let end = Instant::now() + time;
+        loop {
+            if self.interrupted.load(Ordering::Relaxed) {
+                return Err(Error::Interrupted);
+            }
+            let left = end.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Ok(());
+            }
+            std::thread::sleep(left.min(Duration::from_millis(50)));
+        }
+    }
+
+    fn is_none(&self) -> Error {
+        Error::Gateway(format!(
+            "what answers at {} is not the REST API of Flink's SQL Gateway, version 2 or later",
+            self.http
+        ))
+    }
+
+    /// A handle, which is to stand in a path.
+    fn handle(&self, answer: &Value, name: &str) -> Result<String, Error> {
+        let is_handle = |handle: &&str| {
+            !handle.is_empty() && handle.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        };
+        let handle = answer[name].as_str().filter(is_handle);
+        handle.map(str::to_owned).ok_or_else(|| self.is_none())
+    }
+
+    fn json(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
+        serde_json::from_str(&self.ask(method, path, body)?).map_err(|_| self.is_none())
+    }
+
+    fn ask(&self, method: Method, path: &str, body: Option<&Value>) -> Result<String, Error> {
+        let (status, text) = self.http.ask(method, path, body).map_err(Error::Gateway)?;
+        if status.is_success() {
+            return Ok(text);
+        }
+        Err(response::cause(&text).map_or_else(|| self.is_none(), Error::Refused))
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        if self.session.is_empty() {
+            return;
+        }
+        if let Err(error) = self.ask(Method::DELETE, &self.session, None) {
+            let reason = Failure::from(error).message;
+            let reason = reason.trim_start_matches("error: ");
+            tracing::warn!("the session stays open until the gateway misses it: {reason}");
+        }
+    }
+}
+
+impl Operation<'_> {
+    /// Gives each page of the result to `take`, until that says that nobody wants more. A query that runs ends with this value.
+    pub(super) fn pages(self, mut take: impl FnMut(Page) -> Result<bool, Failure>) -> Result<(), Error> {
+        let (mut next, mut types, mut pause) = (Some(0), true, PAUSE.0);
+        while let Some(token) = next {
+            let format = if types { "JSON" } else { "PLAIN_TEXT" };
+            let path = format!("{}/result/{token}?rowFormat={format}", self.path);
+            let read = match self.gateway.ask(Method::GET, &path, None) {
+                Ok(text) => page(&text, types),
+                Err(Error::Refused(cause)) if types && cause.message.contains(NO_JSON) => {
+                    Err(Unreadable::Value(cause.message))
+                }
+                Err(error) => return Err(error),
+            };
+            let mut has_rows = false;
+            match read {
+                Ok(None) => {}
+                Ok(Some(page)) => {
+                    has_rows = page.rows.num_rows() > 0;
+                    next = page.next;
+                    if !take(page)? {
+                        return Ok(());
+                    }
+                }
+                // Of types that JSON has no form for, the same page is there as text. The first page has the types of all.
+                Err(Unreadable::Value(_)) if types && token == 0 => {
+                    types = false;
+                    continue;
+                }
+                Err(Unreadable::Value(reason)) => {
+                    return Err(Error::Gateway(format!("rows of the SQL Gateway cannot be read: {reason}")));
+                }
+                Err(Unreadable::Answer) => return Err(self.gateway.is_none()),
+            }
+            if has_rows {
+                pause = PAUSE.0;
+            }
+            if next.is_some() {
+                self.gateway.pause(if has_rows { Duration::ZERO } else { pause })?;
+                pause = (pause * 2).min(PAUSE.1);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        // If nobody answers, it ends with the session.
+        let _ = self.gateway.ask(Method::DELETE, &format!("{}/close", self.path), None);
+    }
+}

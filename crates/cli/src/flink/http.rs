@@ -1,0 +1,130 @@
+//! Requests to a server of Flink's that the user has named, and to no other: redirects and proxies are not followed.
+//!
+//! A server that says that it is a JobManager of Streamkeeper and wants a login is asked as all commands ask those. No other gets that login.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use hyper::header::WWW_AUTHENTICATE;
+use serde_json::Value;
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_net::answer::Answer;
+use streamkeeper_net::blocking::{Client, Method, Server, StatusCode};
+use streamkeeper_net::client::{ClientSettings, trusting};
+
+use crate::rest_client::{HINT, Rest};
+
+/// How long a request may take, and of that the connection.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Answers are no larger, in bytes.
+const MAX_ANSWER_BYTES: usize = 256 << 20;
+
+/// A server, and what stands before the paths of its API.
+#[derive(Clone)]
+pub(super) struct Http {
+    server: Server,
+    config: Config,
+    /// The way to it, once it has asked for a login.
+    with_login: Arc<OnceLock<Rest>>,
+}
+
+impl Http {
+    /// The server at a URL; without `http://` before it, too.
+    pub(super) fn new(url: &str, config: &Config) -> Result<Self, String> {
+        let url = url.trim();
+        let wrong = |reason: &str| Err(format!("{url} is not the URL of a server: {reason}"));
+        let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+        if !["http", "https"].contains(&scheme) {
+            return wrong("write it as http://HOST:PORT");
+        }
+        let rest = rest.trim_end_matches('/');
+        let host = rest.split('/').next().unwrap_or_default();
+        if host.is_empty()
+            || host.contains('@')
+            || rest.contains(|c: char| c.is_whitespace() || "?#".contains(c))
+        {
+            return wrong("write it as http://HOST:PORT");
+        }
+        let settings = ClientSettings::new(CONNECT_TIMEOUT, trusting(None));
+        let client = Client::new(ClientSettings { idleness: TIMEOUT, ..settings }, MAX_ANSWER_BYTES);
+        match Server::new(&format!("{scheme}://{rest}"), None, client) {
+            Some(server) => Ok(Self { server, config: config.clone(), with_login: Arc::default() }),
+            None => wrong("write it as http://HOST:PORT"),
+        }
+    }
+
+    /// The host, without port.
+    pub(super) fn host(&self) -> &str {
+        let authority = self.server.url().split('/').nth(2).unwrap_or_default();
+        match authority.rsplit_once(':') {
+            Some((host, port)) if port.bytes().all(|digit| digit.is_ascii_digit()) => host,
+            _ => authority,
+        }
+    }
+
+    /// Sends a request once, and gives the whole answer.
+    pub(super) fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<(StatusCode, String), String> {
+        let url = self.server.url();
+        let answer = match self.with_login.get() {
+            Some(rest) => rest.ask(url, &method, path, body),
+            None => self.server.ask(
+                method.clone(),
+                path,
+                "application/json",
+                body.map(Value::to_string).unwrap_or_default(),
+            ),
+        };
+        let answer = answer.map_err(|error| format!("{self} does not answer: {}", error.reason))?;
+        if !wants_our_login(&answer) {
+            return Ok((answer.status, answer.text()));
+        }
+        let rest = Rest::new(&self.config, TIMEOUT, MAX_ANSWER_BYTES, Some(url));
+        match self
+            .with_login
+            .set(rest.map_err(|failure| failure.message.trim_start_matches("error: ").to_owned())?)
+        {
+            Ok(()) => self.ask(method, path, body),
+            Err(_) => Err(format!("{self} needs a login, or another one: {HINT}")),
+        }
+    }
+}
+
+fn wants_our_login(answer: &Answer) -> bool {
+    let mut ways = answer.headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|way| way.to_str().ok());
+    answer.status == StatusCode::UNAUTHORIZED && ways.any(|way| way.contains(r#"realm="Streamkeeper""#))
+}
+
+impl fmt::Display for Http {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.server.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_named_by_its_url() {
+        let of = |url: &str| {
+            Http::new(url, &streamkeeper_sql::config::new())
+                .map(|http| (http.to_string(), http.host().to_owned()))
+        };
+        let expected = |url: &str, host: &str| Ok((url.to_owned(), host.to_owned()));
+        assert_eq!(of("http://flink:8083/"), expected("http://flink:8083", "flink"));
+        assert_eq!(of("flink:8083"), expected("http://flink:8083", "flink"));
+        assert_eq!(of("http://[::1]:8083/gateway/"), expected("http://[::1]:8083/gateway", "[::1]"));
+        assert_eq!(of("https://flink"), expected("https://flink", "flink"));
+        for wrong in ["", "http://", "ftp://a", "http://a b", "http://u:p@a", "http://a?b"] {
+            assert!(of(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! What of a script is compared, as it is planned here.
+//!
+//! Invariant: what cannot be compared is refused with its place, before anything runs.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use sqlparser::ast::{Expr, ObjectName, OrderByKind, Query, Value};
+use sqlparser::tokenizer::{Location, Span};
+use streamkeeper_connectors::schema::Field;
+use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS};
+use streamkeeper_sql::error::{ErrorKind, SqlError};
+use streamkeeper_sql::parser::{ColumnKind, Spanned, Statement, parse_statement};
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+
+use super::queries;
+use super::rows::Rows;
+use super::session::Script;
+
+/// Characters of a query that stand for it.
+const MAX_TITLE: usize = 60;
+
+/// The tables of the INSERTs, by where their queries begin.
+pub(super) fn targets(script: &Script) -> HashMap<usize, ObjectName> {
+    let mut targets = HashMap::new();
+    for statement in &script.statements {
+        let inserts = match &statement.node {
+            Statement::Insert(insert) => std::slice::from_ref(&**insert),
+            Statement::StatementSet(inserts) => inserts,
+            Statement::Execute(inner) => match &**inner {
+                Statement::Insert(insert) => std::slice::from_ref(&**insert),
+                _ => continue,
+            },
+            _ => continue,
+        };
+        let source = &script.text[statement.span.clone()];
+        let queries = queries::queries(source);
+        targets.extend(
+            queries
+                .into_iter()
+                .zip(inserts)
+                .map(|(query, insert)| (statement.span.start + query, insert.table.clone())),
+        );
+    }
+    targets
+}
+
+/// What is done with a statement.
+pub(super) enum Part {
+    /// It says something to a person.
+    Skip,
+    /// It changes what the statements behind it mean.
+    Do,
+    Compare(Box<Planned>),
+}
+
+/// A query that is ready to run here.
+pub(super) struct Planned {
+    pub(super) title: String,
+    pub(super) columns: Vec<Field>,
+    pub(super) job: PlannedJob,
+    pub(super) config: Config,
+    pub(super) rows: Arc<Rows>,
+}
+
+/// The script as it is planned here.
+pub(super) struct Plan<'a> {
+    pub(super) script: &'a Script,
+    pub(super) session: &'a mut Session,
+    /// The tables that INSERTs would have written to, and how they begin where they are defined.
+    pub(super) written: HashMap<String, String>,
+}
+
+impl Plan<'_> {
+    /// Plans a statement; `target`: the table of the INSERT whose query it is.
+    pub(super) fn part(
+        &mut self,
+        statement: &Spanned<Statement>,
+        target: Option<&ObjectName>,
+    ) -> Result<Part, SqlError> {
+        let refused = |reason: String| {
+            let at = Location::new(statement.line, statement.column);
+            SqlError::new(ErrorKind::Unsupported, reason).at(Span::new(at, at))
+        };
+        match &statement.node {
+            Statement::Query(_) => {}
+            Statement::Show(_)
+            | Statement::Describe { .. }
+            | Statement::Explain { .. }
+            | Statement::Set(None) => {
+                return Ok(Part::Skip);
+            }
+            Statement::CreateTable(create) if create.as_query.is_some() => {
+                return Err(refused(
+                    "CREATE TABLE … AS writes to a table: write it as CREATE TABLE and INSERT".into(),
+                ));
+            }
+            Statement::CompilePlan { .. } | Statement::ExecutePlan(_) | Statement::Execute(_) => {
+                return Err(refused("only SELECTs and INSERTs can be compared".into()));
+            }
+            other => {
+                self.session.execute(other)?;
+                self.tell();
+                return Ok(Part::Do);
+            }
+        }
+        let rows = Arc::new(Rows::default());
+        self.session.collect_into(Some(rows.clone()));
+        let StatementResult::Job(job) = self.session.execute(&statement.node)? else { return Ok(Part::Skip) };
+        self.tell();
+        let Some(query) = job.query.clone() else { return Ok(Part::Skip) };
+        if query.limit.is_some_and(|limit| limit > 0) {
+            return Err(refused(
+                "a LIMIT without ORDER BY takes any rows, and others in Flink: add an ORDER BY".into(),
+            ));
+        }
+        if !query.bounded {
+            return Err(refused(
+                "the input of this query does not end, so there are no final rows to compare: bound its tables, for example by \
+                 'scan.bounded.mode', 'number-of-rows' or files"
+                    .into(),
+            ));
+        }
+        for definition in &job.definitions {
+            if let Some((name, _)) =
+                self.written.iter().find(|(_, begin)| definition.contains(begin.as_str()))
+            {
+                return Err(refused(format!(
+                    "this reads {name}, to which an INSERT before it writes; compare writes nothing, so run that first and compare this in \
+                     a script of its own"
+                )));
+            }
+            if has_random_rows(definition) {
+                return Err(refused(
+                    "a table of this query has random rows ('connector' = 'datagen'), which are others in Flink; those of 'kind' = \
+                     'sequence' are the same"
+                        .into(),
+                ));
+            }
+        }
+        let source = &self.script.text[statement.span.clone()];
+        let title = match target {
+            Some(table) => {
+                let (path, _) = self.session.catalog().resolve(table)?;
+                self.written.insert(table.to_string(), format!("TABLE {} (", path.quoted()));
+                format!("INSERT INTO {table}")
+            }
+            None => shorten(source),
+        };
+        let columns = query.columns;
+        let max_rows = usize::try_from(self.session.config().integer(MAX_RESULT_ROWS)).unwrap_or(usize::MAX);
+        rows.begin(&columns, max_rows).map_err(|error| refused(error.to_string()))?;
+        Ok(Part::Compare(Box::new(Planned {
+            title,
+            columns,
+            job: *job,
+            config: self.session.config().clone(),
+            rows,
+        })))
+    }
+
+    fn tell(&mut self) {
+        self.session.take_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        self.session.take_notes().iter().for_each(|note| crate::output::screen::tell(note));
+    }
+}
+
+/// Whether a table is of `datagen` with columns that are no sequences.
+fn has_random_rows(definition: &str) -> bool {
+    let Ok(Spanned { node: Statement::CreateTable(create), .. }) = parse_statement(definition) else {
+        return false;
+    };
+    let option =
+        |key: &str| create.options.iter().find(|(known, _)| known == key).map(|(_, value)| value.as_str());
+    let is_sequence = |name: &str| option(&format!("fields.{name}.kind")) == Some("sequence");
+    let mut physical = create.columns.iter().filter(|column| matches!(column.kind, ColumnKind::Physical(_)));
+    option("connector") == Some("datagen") && !physical.all(|column| is_sequence(&column.name.value))
+}
+
+/// A query as a title.
+fn shorten(query: &str) -> String {
+    let words = query.split_whitespace().collect::<Vec<_>>().join(" ");
+    match words.char_indices().nth(MAX_TITLE) {
+        Some((end, _)) => format!("{}…", &words[..end]),
+        None => words,
+    }
+}
+
+/// The columns of the result by which it is sorted, as far as it has them.
+pub(super) fn order(query: &Query, columns: &[Field]) -> Vec<usize> {
+    let Some(OrderByKind::Expressions(keys)) = query.order_by.as_ref().map(|order| &order.kind) else {
+        return Vec::new();
+    };
+    let column = |expr: &Expr| match expr {
+        Expr::Identifier(name) => columns.iter().position(|column| column.name == name.value),
+        Expr::Value(value) => match &value.value {
+            Value::Number(number, _) => {
+                number.parse::<usize>().ok()?.checked_sub(1).filter(|at| *at < columns.len())
+            }
+            _ => None,
+        },
+        _ => None,
+    };
+    keys.iter().map_while(|key| column(&key.expr)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_connectors::schema::{DataType, TypeKind};
+    use streamkeeper_sql::parser::parse_query;
+
+    use super::*;
+
+    #[test]
+    fn the_order_is_that_of_the_columns_that_can_be_seen() {
+        let columns = [Field::new("a", DataType::string()), Field::new("n", TypeKind::Int.into())];
+        let of = |query: &str| order(&parse_query(query).expect("SQL"), &columns);
+        assert_eq!(of("SELECT a, n FROM t ORDER BY n DESC, 1, b, a"), [1, 0]);
+        assert!(of("SELECT a, n FROM t").is_empty());
+    }
+
+    #[test]
+    fn random_rows_are_known() {
+        let table = |options: &str| {
+            format!("CREATE TABLE t (a INT, b AS a + 1) WITH ('connector' = 'datagen'{options})")
+        };
+        assert!(has_random_rows(&table("")));
+        assert!(!has_random_rows(&table(", 'fields.a.kind' = 'sequence'")));
+        assert!(!has_random_rows("CREATE TABLE t (a INT) WITH ('connector' = 'filesystem')"));
+    }
+}

@@ -1,0 +1,135 @@
+//! What of a script has rows that can be compared without writing any: its SELECTs, and the queries of its INSERTs.
+//!
+//! Invariant: all that is left stands where it stood, so that places in it are places in the script.
+
+use std::ops::Range;
+
+use streamkeeper_node::sql::scan::{Kind, Piece, pieces};
+use streamkeeper_sql::parser::{Spanned, Statement};
+
+/// The script with each INSERT as the query of its rows: what stands around these is blank.
+pub(super) fn only_queries(script: &str, statements: &[Spanned<Statement>]) -> String {
+    let mut text = script.to_owned();
+    for statement in statements {
+        let is_insert = match &statement.node {
+            Statement::Insert(_) | Statement::StatementSet(_) => true,
+            Statement::Execute(inner) => matches!(**inner, Statement::Insert(_)),
+            _ => false,
+        };
+        if !is_insert {
+            continue;
+        }
+        let source = script.get(statement.span.clone()).unwrap_or_default();
+        for range in around_queries(source) {
+            let range = statement.span.start + range.start..statement.span.start + range.end;
+            let blank: String =
+                text[range.clone()].bytes().map(|b| if b == b'\n' { '\n' } else { ' ' }).collect();
+            text.replace_range(range, &blank);
+        }
+    }
+    text
+}
+
+/// Where the queries begin in a text of INSERTs.
+pub(super) fn queries(source: &str) -> Vec<usize> {
+    let mut ends: Vec<usize> = around_queries(source).into_iter().step_by(2).map(|range| range.end).collect();
+    ends.pop();
+    ends
+}
+
+/// What is no query in a text of INSERTs: before and behind each, and the rest. A `;` that ends a query stays.
+fn around_queries(source: &str) -> Vec<Range<usize>> {
+    let pieces: Vec<Piece<'_>> = pieces(source).filter(|piece| piece.kind != Kind::Comment).collect();
+    let (mut ranges, mut from, mut at) = (Vec::new(), 0, 0);
+    while let Some(insert) = (at..pieces.len()).find(|at| pieces[*at].is("INSERT")) {
+        let query = begin_of_query(&pieces, insert);
+        let start = pieces.get(query).map_or(source.len(), |piece| piece.start);
+        ranges.push(from..start);
+        let end = end_of_query(&pieces, query);
+        let semicolon = (end..pieces.len()).find(|at| pieces[*at].kind == Kind::Semicolon);
+        // ON CONFLICT says what becomes of the rows, not which they are.
+        let behind = pieces.get(end).map_or(source.len(), |piece| piece.start);
+        let semicolon_at = semicolon.map_or(source.len(), |at| pieces[at].start);
+        ranges.push(behind..semicolon_at);
+        from = semicolon.map_or(source.len(), |at| pieces[at].end());
+        at = semicolon.map_or(pieces.len(), |at| at + 1);
+    }
+    ranges.push(from..source.len());
+    ranges
+}
+
+/// The piece behind `INSERT INTO name [PARTITION (…)] [(columns)]`.
+fn begin_of_query(pieces: &[Piece<'_>], insert: usize) -> usize {
+    // INTO or OVERWRITE, and the first part of the name.
+    let mut at = insert + 3;
+    while pieces.get(at).is_some_and(|piece| piece.text == ".") {
+        at += 2;
+    }
+    if pieces.get(at).is_some_and(|piece| piece.is("PARTITION")) {
+        at = behind_brackets(pieces, at + 1);
+    }
+    let mut inner = at;
+    while pieces.get(inner).is_some_and(|piece| piece.text == "(") {
+        inner += 1;
+    }
+    let begins = |piece: &Piece<'_>| ["SELECT", "WITH", "VALUES"].iter().any(|word| piece.is(word));
+    if inner > at && !pieces.get(inner).is_some_and(begins) { behind_brackets(pieces, at) } else { at }
+}
+
+fn behind_brackets(pieces: &[Piece<'_>], open: usize) -> usize {
+    let mut depth = 0usize;
+    for (at, piece) in pieces.iter().enumerate().skip(open) {
+        match piece.text {
+            "(" => depth += 1,
+            ")" => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        if depth == 0 {
+            return at + 1;
+        }
+    }
+    pieces.len()
+}
+
+/// The piece behind a query: `;`, or `ON CONFLICT`.
+fn end_of_query(pieces: &[Piece<'_>], query: usize) -> usize {
+    let ends = |at: &usize| {
+        let is_conflict = pieces[*at].is("ON") && pieces.get(at + 1).is_some_and(|next| next.is("CONFLICT"));
+        pieces[*at].kind == Kind::Semicolon || is_conflict
+    };
+    (query..pieces.len()).find(ends).unwrap_or(pieces.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_sql::parser::parse_script;
+
+    use super::*;
+
+    #[test]
+    fn queries_stay_where_they_are() {
+        let script = "SET 'a' = 'b';\nINSERT INTO c.`d;` /* x */ PARTITION (k = 'v') (a, b)\n  SELECT 1, 2 FROM t ON CONFLICT DO NOTHING;\n\
+            EXECUTE STATEMENT SET BEGIN INSERT INTO a (SELECT 3); INSERT OVERWRITE b WITH t AS (SELECT 1) SELECT * FROM t; END;\n\
+            BEGIN STATEMENT SET; INSERT INTO a VALUES (4); END; SELECT 'INSERT INTO'";
+        let statements = parse_script(script).expect("SQL");
+        let text = only_queries(script, &statements);
+        assert_eq!(text.len(), script.len());
+        let found: Vec<_> = parse_script(&text)
+            .expect("SQL")
+            .into_iter()
+            .map(|one| {
+                assert_eq!(text[one.span.clone()], script[one.span.clone()]);
+                text[one.span].to_owned()
+            })
+            .collect();
+        let expected = [
+            "SET 'a' = 'b'",
+            "SELECT 1, 2 FROM t",
+            "(SELECT 3)",
+            "WITH t AS (SELECT 1) SELECT * FROM t",
+            "VALUES (4)",
+            "SELECT 'INSERT INTO'",
+        ];
+        assert_eq!(found, expected);
+    }
+}

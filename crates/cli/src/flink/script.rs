@@ -1,0 +1,434 @@
+//! The statements of a script as Flink is given them: in the user's own text, in which only what Flink would not understand is changed.
+//!
+//! Invariant: nothing is sent of a script of which any statement cannot go.
+
+use std::ops::{ControlFlow, Range};
+use std::path::Path;
+
+use sqlparser::ast::{Query, TableFactor, Visit, Visitor};
+use sqlparser::tokenizer::{Location, Span};
+use streamkeeper_node::sql::scan;
+use streamkeeper_node::sql::scan::{Kind, Piece};
+use streamkeeper_sql::error::{ErrorKind, SqlError};
+use streamkeeper_sql::parser::{Spanned, Statement, quote};
+use streamkeeper_sql::session::file_stem;
+
+use super::options::{self, Fate};
+
+/// Functions that read the live configuration.
+const OUR_FUNCTIONS: [&str; 2] = ["CONFIG", "CONFIG_REVISION"];
+
+/// A statement for Flink.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Translated {
+    /// What has to be there before it: tables of files that it names.
+    pub(super) before: Vec<String>,
+    /// `None`: there is nothing to say.
+    pub(super) text: Option<String>,
+    /// It is the user's text, so that places in it are places in the script.
+    pub(super) is_as_written: bool,
+    /// What was left out of it.
+    pub(super) dropped: Vec<String>,
+}
+
+/// The CREATE TABLE statement for the files of this name.
+pub(super) type Declare<'a> = dyn FnMut(&str) -> Result<String, SqlError> + 'a;
+
+/// A statement of `script` for Flink.
+///
+/// # Errors
+/// When Flink cannot do it, or would do something else.
+pub(super) fn translate(
+    script: &str,
+    statement: &Spanned<Statement>,
+    directory: &Path,
+    declare: &mut Declare<'_>,
+) -> Result<Translated, SqlError> {
+    let source = script.get(statement.span.clone()).unwrap_or_default();
+    let mut edits =
+        Edits { script, start: statement.span.start, source, changes: Vec::new(), dropped: Vec::new() };
+    if let Statement::Set(Some((key, value))) = &statement.node {
+        return edits.set(key, value, directory);
+    }
+    let pieces: Vec<Piece<'_>> = code(source).collect();
+    edits.refuse_functions(&pieces)?;
+    edits.options(&pieces, 0, directory)?;
+    if matches!(statement.node, Statement::AddJar(_) | Statement::RemoveJar(_) | Statement::CreateFunction(_))
+    {
+        edits.jars(&pieces, directory);
+    }
+    for hint in source_hints(source) {
+        let inner: Vec<Piece<'_>> = code(&source[hint.clone()]).collect();
+        edits.options(&inner, hint.start, directory)?;
+    }
+    let before = edits.files(&statement.node, &pieces, declare)?;
+    if let [begin, statement_word, set, semicolon, ..] = pieces.as_slice()
+        && begin.is("BEGIN")
+        && statement_word.is("STATEMENT")
+        && set.is("SET")
+        && semicolon.kind == Kind::Semicolon
+    {
+        // The gateway takes a set as one statement.
+        edits.changes.push((begin.start..semicolon.end(), "EXECUTE STATEMENT SET BEGIN".into()));
+    }
+    Ok(edits.done(before))
+}
+
+/// The text without comments.
+fn code(text: &str) -> impl Iterator<Item = Piece<'_>> {
+    scan::pieces(text).filter(|piece| piece.kind != Kind::Comment)
+}
+
+/// What is in the hints `/*+ … */`.
+fn source_hints(text: &str) -> impl Iterator<Item = Range<usize>> {
+    let is_hint = |piece: &Piece<'_>| piece.kind == Kind::Comment && piece.text.starts_with("/*+");
+    scan::pieces(text).filter(is_hint).map(|piece| piece.start + 3..piece.end() - 2)
+}
+
+/// The text in quotes.
+fn unquoted(piece: &Piece<'_>) -> Option<String> {
+    let inner = piece.text.strip_prefix('\'')?.strip_suffix('\'')?;
+    (piece.kind == Kind::Quoted('\'')).then(|| inner.replace("''", "'"))
+}
+
+/// What is to be changed in the text of a statement.
+struct Edits<'a> {
+    script: &'a str,
+    /// Where the statement begins in it.
+    start: usize,
+    source: &'a str,
+    changes: Vec<(Range<usize>, String)>,
+    dropped: Vec<String>,
+}
+
+impl Edits<'_> {
+    fn done(mut self, before: Vec<String>) -> Translated {
+        self.changes.sort_by_key(|(range, _)| range.start);
+        let is_as_written = self.changes.is_empty();
+        let (mut text, mut at) = (String::with_capacity(self.source.len()), 0);
+        for (range, new) in &self.changes {
+            text.push_str(self.source.get(at..range.start).unwrap_or_default());
+            text.push_str(new);
+            at = at.max(range.end);
+        }
+        text.push_str(&self.source[at..]);
+        let text = Some(text).filter(|text| !text.trim().is_empty());
+        Translated { before, text, is_as_written, dropped: self.dropped }
+    }
+
+    /// Flink has another current directory.
+    fn jars(&mut self, pieces: &[Piece<'_>], directory: &Path) {
+        for (word, path) in pieces.iter().zip(pieces.iter().skip(1)) {
+            if let Some(jar) =
+                unquoted(path).filter(|jar| word.is("JAR") && !jar.starts_with('/') && !jar.contains(':'))
+            {
+                let whole = options::absolute(&jar, directory).replace('\'', "''");
+                self.changes.push((path.start..path.end(), format!("'{whole}'")));
+            }
+        }
+    }
+
+    fn set(self, key: &str, value: &str, directory: &Path) -> Result<Translated, SqlError> {
+        let (text, is_as_written, dropped) = match options::key(key, value, directory) {
+            Fate::Dropped => (None, false, vec![format!("the configuration key '{key}'")]),
+            Fate::Changed(value) => {
+                (Some(format!("SET {} = {}", quote(key), quote(&value))), false, Vec::new())
+            }
+            Fate::Refused(reason) => return Err(self.refused(reason, 0, self.source.len())),
+            Fate::Kept | Fate::Replaced(_) => (Some(self.source.to_owned()), true, Vec::new()),
+        };
+        Ok(Translated { before: Vec::new(), text, is_as_written, dropped })
+    }
+
+    /// An error at a place of the statement.
+    fn refused(&self, reason: impl std::fmt::Display, from: usize, length: usize) -> SqlError {
+        let at = |offset: usize| {
+            let before = self.script.get(..self.start + offset).unwrap_or(self.script);
+            let line = before.matches('\n').count() as u64 + 1;
+            let column = before.rsplit('\n').next().map_or(0, |line| line.chars().count()) as u64 + 1;
+            Location::new(line, column)
+        };
+        SqlError::new(ErrorKind::Unsupported, reason.to_string()).at(Span::new(at(from), at(from + length)))
+    }
+
+    fn refuse_functions(&self, pieces: &[Piece<'_>]) -> Result<(), SqlError> {
+        for pair in pieces.windows(2) {
+            if OUR_FUNCTIONS.iter().any(|function| pair[0].is(function)) && pair[1].text == "(" {
+                let name = pair[0].text;
+                return Err(self.refused(
+                    format!("Flink has no function {name}: it reads the live configuration of Streamkeeper"),
+                    pair[0].start,
+                    name.len(),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The lists of options in a part of the statement that begins at `offset`.
+    fn options(&mut self, pieces: &[Piece<'_>], offset: usize, directory: &Path) -> Result<(), SqlError> {
+        let begins = |at: &usize| {
+            let [word, open, key, equals] = &pieces[*at..at + 4] else { return false };
+            ["WITH", "SET", "OPTIONS"].iter().any(|known| word.is(known))
+                && open.text == "("
+                && key.kind == Kind::Quoted('\'')
+                && equals.text == "="
+        };
+        let lists: Vec<usize> = (0..pieces.len().saturating_sub(3)).filter(begins).collect();
+        lists.into_iter().try_for_each(|list| self.list(pieces, list, offset, directory))
+    }
+
+    /// `WITH ('key' = 'value', …)`, which begins at the piece `list`.
+    fn list(
+        &mut self,
+        pieces: &[Piece<'_>],
+        list: usize,
+        offset: usize,
+        directory: &Path,
+    ) -> Result<(), SqlError> {
+        let mut pairs = Vec::new();
+        let mut end = None;
+        for (number, group) in pieces[list + 2..].chunks(4).enumerate() {
+            let [key, _, value, behind] = group else { break };
+            let (Some(name), Some(text)) = (unquoted(key), unquoted(value)) else { break };
+            pairs.push((name, text, key, value));
+            if behind.text != "," {
+                end = Some(list + 2 + 4 * number + 3);
+                break;
+            }
+        }
+        let Some(end) = end else { return Ok(()) };
+        let connector =
+            pairs.iter().find(|(name, ..)| name == "connector").map(|(_, value, ..)| value.clone());
+        let (mut kept, mut is_changed) = (Vec::new(), false);
+        for (name, value, key, last) in &pairs {
+            let fate = options::option(connector.as_deref(), name, value, directory);
+            is_changed |= fate != Fate::Kept;
+            match fate {
+                Fate::Kept => kept.push((name.clone(), value.clone())),
+                Fate::Changed(value) => kept.push((name.clone(), value)),
+                Fate::Replaced(pairs) => kept.extend(pairs),
+                Fate::Dropped => self.dropped.push(format!("the option '{name}'")),
+                Fate::Refused(reason) => {
+                    return Err(self.refused(reason, offset + key.start, last.end() - key.start));
+                }
+            }
+        }
+        if is_changed {
+            let pair = |(key, value): &(String, String)| format!("{} = {}", quote(key), quote(value));
+            let text = kept.iter().map(pair).collect::<Vec<_>>().join(", ");
+            self.changes.push((offset + pieces[list + 1].end()..offset + pieces[end].start, text));
+        }
+        if kept.is_empty() {
+            // Flink takes no empty list: it goes, and if nothing else is there, so does what is around it.
+            let (before, behind) = (list.checked_sub(1).map(|at| &pieces[at]), pieces.get(end + 1));
+            self.changes.pop();
+            let range = match (before, behind) {
+                _ if offset == 0 => 0..self.source.len(),
+                (None, None) => {
+                    offset - 3
+                        ..offset
+                            + pieces[end].end()
+                            + self.source[offset + pieces[end].end()..].find("*/").map_or(0, |at| at + 2)
+                }
+                (_, Some(behind)) => offset + pieces[list].start..offset + behind.end(),
+                (Some(before), None) => offset + before.start..offset + pieces[end].end(),
+            };
+            self.changes.push((range, String::new()));
+        }
+        Ok(())
+    }
+
+    /// Names of files in the place of tables become names of tables, which are to be declared before.
+    fn files(
+        &mut self,
+        statement: &Statement,
+        pieces: &[Piece<'_>],
+        declare: &mut Declare<'_>,
+    ) -> Result<Vec<String>, SqlError> {
+        for pair in pieces.windows(2) {
+            let is_table = ["TABLE", "DESCRIBE", "DESC"].iter().any(|word| pair[0].is(word));
+            if is_table && pair[1].kind == Kind::Quoted('\'') {
+                let reason = "Flink has no tables that are named by their files: declare it, with the statement that SHOW CREATE TABLE prints here";
+                return Err(self.refused(reason, pair[1].start, pair[1].text.len()));
+            }
+        }
+        let mut named = NamedFiles::default();
+        for query in queries(statement) {
+            let _ = query.visit(&mut named);
+        }
+        // The tree does not say where they stand.
+        let places = (1..pieces.len()).filter(|at| stands_for_a_table(pieces, *at));
+        let mut places = places.map(|at| &pieces[at]);
+        let mut before = Vec::new();
+        for (path, has_alias) in named.0 {
+            let is_it = |piece: &&Piece<'_>| unquoted(piece).as_deref() == Some(path.as_str());
+            let Some(piece) = places.find(is_it) else { continue };
+            let declaration = declare(&path).map_err(|mut error| {
+                error.location = None;
+                let at = self.refused("", piece.start, piece.text.len());
+                error.location = at.location;
+                error
+            })?;
+            if !before.contains(&declaration) {
+                before.push(declaration);
+            }
+            let name = format!("`{}`", path.replace('`', "``"));
+            self.changes.push((piece.start..piece.end(), name));
+            if !has_alias {
+                // Behind a hint, if there is one.
+                let rest = &self.source[piece.end()..];
+                let hint = scan::pieces(rest)
+                    .next()
+                    .filter(|next| next.text.starts_with("/*+"))
+                    .map_or(0, |hint| hint.end());
+                let alias = format!(" AS `{}`", file_stem(&path).replace('`', "``"));
+                self.changes.push((piece.end() + hint..piece.end() + hint, alias));
+            }
+        }
+        Ok(before)
+    }
+}
+
+/// Whether a quoted text is an element of FROM.
+fn stands_for_a_table(pieces: &[Piece<'_>], at: usize) -> bool {
+    let before = &pieces[at - 1];
+    if pieces[at].kind != Kind::Quoted('\'') {
+        return false;
+    }
+    if before.text != "," {
+        return before.is("FROM") || before.is("JOIN");
+    }
+    // Behind a comma: the clause decides.
+    let mut depth = 0usize;
+    for piece in pieces[..at].iter().rev() {
+        match piece.text {
+            ")" => depth += 1,
+            "(" if depth == 0 => return false,
+            "(" => depth -= 1,
+            _ if depth > 0 => {}
+            _ if piece.is("FROM") => return true,
+            _ if ["SELECT", "WHERE", "BY", "VALUES"].iter().any(|word| piece.is(word)) => return false,
+            _ => {}
+        }
+    }
+    false
+}
+
+/// The queries in a statement.
+fn queries(statement: &Statement) -> Vec<&Query> {
+    match statement {
+        Statement::Query(query) => vec![query],
+        Statement::Insert(insert) => vec![&insert.source],
+        Statement::StatementSet(inserts) => inserts.iter().map(|insert| &*insert.source).collect(),
+        Statement::Execute(inner) | Statement::Explain { statement: inner, .. } => queries(inner),
+        Statement::CompilePlan { statement: inner, .. } => queries(inner),
+        Statement::CreateTable(create) => create.as_query.iter().map(|query| &**query).collect(),
+        Statement::CreateView(create) => vec![&create.query],
+        _ => Vec::new(),
+    }
+}
+
+/// Quoted names in FROM, and whether there is an alias.
+#[derive(Default)]
+struct NamedFiles(Vec<(String, bool)>);
+
+impl Visitor for NamedFiles {
+    type Break = ();
+
+    fn pre_visit_table_factor(&mut self, factor: &TableFactor) -> ControlFlow<()> {
+        if let TableFactor::Table { name, alias, .. } = factor
+            && let [part] = name.0.as_slice()
+            && let Some(file) = part.as_ident().filter(|part| part.quote_style == Some('\''))
+        {
+            self.0.push((file.value.clone(), alias.is_some()));
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_sql::parser::parse_script;
+
+    use super::*;
+
+    /// Each statement as Flink gets it, with what was dropped.
+    fn translated(script: &str) -> Result<Vec<Translated>, String> {
+        let statements = parse_script(script).expect("SQL");
+        let mut declare = |path: &str| Ok(format!("declare {path}"));
+        let translate = |statement| translate(script, statement, Path::new("/here"), &mut declare);
+        let translated: Result<Vec<_>, _> = statements.iter().map(translate).collect();
+        translated.map_err(|error| error.render(script, None))
+    }
+
+    fn texts(script: &str) -> Vec<String> {
+        translated(script).expect("for Flink").into_iter().filter_map(|one| one.text).collect()
+    }
+
+    #[test]
+    fn what_flink_understands_stays_as_it_is_written() {
+        let script = "-- a\nSELECT  'with (''seed'' = 1)' /* ; */ FROM t WHERE `WITH` = 'a' ;\nSET 'a' = 'b'";
+        let found = translated(script).expect("for Flink");
+        assert!(found.iter().all(|one| one.is_as_written && one.before.is_empty() && one.dropped.is_empty()));
+        assert_eq!(texts(script), [&script[5..script.rfind(" ;").unwrap_or(0)], "SET 'a' = 'b'"]);
+    }
+
+    #[test]
+    fn options_are_changed_in_their_places() {
+        let create = "CREATE TABLE t (a INT) WITH (\n 'connector' = 'filesystem', -- c\n 'path' = 'it''s', 'format' = 'csv',\n 'source.max-rows-per-second' = '5')";
+        let found = translated(create).expect("for Flink").remove(0);
+        let expected = "CREATE TABLE t (a INT) WITH ('connector' = 'filesystem', 'path' = '/here/it''s', 'format' = 'csv')";
+        assert_eq!(found.text.as_deref(), Some(expected));
+        assert_eq!(found.dropped, ["the option 'source.max-rows-per-second'"]);
+        assert!(!found.is_as_written);
+        let hint = "SELECT * FROM t /*+ OPTIONS('seed' = '1') */ AS u, t /*+ OPTIONS('path'='x') */";
+        assert_eq!(texts(hint), ["SELECT * FROM t  AS u, t /*+ OPTIONS('path' = '/here/x') */"]);
+        let several =
+            "SELECT * FROM t /*+ OPTIONS('seed' = '1'), X(1) */, t /*+ X(1), OPTIONS('seed' = '1') */";
+        assert_eq!(texts(several), ["SELECT * FROM t /*+  X(1) */, t /*+ X(1) */"]);
+        assert_eq!(texts("ALTER TABLE t SET ('seed' = '1')").len(), 0);
+        assert_eq!(texts("ALTER TABLE t SET ('path' = 'x')"), ["ALTER TABLE t SET ('path' = '/here/x')"]);
+        assert_eq!(texts("SET 'env.log.format' = 'json'").len(), 0);
+    }
+
+    #[test]
+    fn jars_are_found_from_anywhere() {
+        let script = "ADD JAR 'a.jar'; CREATE FUNCTION f AS 'F' USING JAR 's3://b/b.jar', JAR 'c.jar'";
+        let expected =
+            ["ADD JAR '/here/a.jar'", "CREATE FUNCTION f AS 'F' USING JAR 's3://b/b.jar', JAR '/here/c.jar'"];
+        assert_eq!(texts(script), expected);
+    }
+
+    #[test]
+    fn a_set_is_one_statement() {
+        let script = "BEGIN STATEMENT SET; INSERT INTO a SELECT 1; INSERT INTO b SELECT 2; END;";
+        let expected = "EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1; INSERT INTO b SELECT 2; END";
+        assert_eq!(texts(script), [expected]);
+    }
+
+    #[test]
+    fn files_become_tables() {
+        let script = "SELECT 'a', 'b.json'\nFROM 'in/or.csv' JOIN 'b.json' AS c ON f(1), 'b.json' /*+ X(1) */ WHERE x = 'b.json'";
+        let found = translated(script).expect("for Flink").remove(0);
+        assert_eq!(found.before, ["declare in/or.csv", "declare b.json"]);
+        let expected = "SELECT 'a', 'b.json'\nFROM `in/or.csv` AS `or` JOIN `b.json` AS c ON f(1), `b.json` /*+ X(1) */ AS `b` WHERE x = 'b.json'";
+        assert_eq!(found.text.as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn what_flink_cannot_do_is_refused_in_its_place() {
+        let refused = |script: &str| translated(script).expect_err("not for Flink");
+        let function = refused("SELECT 1;\n SELECT config ('a', 'b')");
+        assert!(function.starts_with("2:9: Flink has no function config"), "{function}");
+        let header = refused(
+            "CREATE TABLE t (a INT) WITH ('connector'='filesystem',\n'csv.ignore-first-line'='true')",
+        );
+        assert!(
+            header.starts_with("2:1: ") && header.ends_with(&format!("\n   | {}", "^".repeat(30))),
+            "{header}"
+        );
+        let window = refused("SELECT * FROM TABLE(TUMBLE(TABLE 'a.csv', DESCRIPTOR(at), INTERVAL '1' HOUR))");
+        assert!(window.starts_with("1:34: "), "{window}");
+    }
+}

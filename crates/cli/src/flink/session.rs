@@ -1,0 +1,254 @@
+//! A script's session in Flink, and beside it one here, which knows the script's tables and settings.
+//!
+//! Invariant: the session here executes nothing that runs or writes: it says what the script means, and where it cannot, Flink is asked.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use sqlparser::ast::{Ident, ObjectName};
+use streamkeeper_sql::config::{Config, RUNTIME_MODE};
+use streamkeeper_sql::error::{ErrorKind, SqlError};
+use streamkeeper_sql::parser::{Name, Spanned, Statement, parse_script, parse_statement, quote};
+use streamkeeper_sql::session::{ExternalChanges, Session, StatementResult};
+
+use super::gateway::{Error, Gateway, ZONE};
+use super::http::Http;
+use super::options::{self, Fate};
+use super::response::Cause;
+use super::script::{Translated, translate};
+use crate::Failure;
+use crate::output::screen::tell;
+
+/// What a key begins with that is for the processes of a cluster, and not for its jobs.
+const OF_PROCESSES: [&str; 9] = [
+    "blob.",
+    "env.",
+    "heartbeat.",
+    "high-availability",
+    "jobmanager.",
+    "rest.",
+    "security.",
+    "taskmanager.",
+    "client.",
+];
+
+/// What Flink says of an ORDER BY that it can only do in batch mode.
+const UNSORTED: &str = "Sort on a non-time-attribute field is not supported";
+
+/// A script.
+pub(super) struct Script {
+    pub(super) text: String,
+    /// As the user wrote it.
+    shown: String,
+    /// For errors.
+    pub(super) name: Option<String>,
+    pub(super) statements: Vec<Spanned<Statement>>,
+    directory: PathBuf,
+}
+
+impl Script {
+    pub(super) fn new((text, name): (String, Option<String>)) -> Result<Self, Failure> {
+        let statements = parse_script(&text).map_err(|e| Failure::usage(e.render(&text, name.as_deref())))?;
+        if statements.is_empty() {
+            return Err(Failure::usage("the script has no statement: there is nothing to run"));
+        }
+        let directory = std::env::current_dir()
+            .map_err(|e| Failure::job(format!("the current directory cannot be had: {e}")))?;
+        Ok(Self { shown: text.clone(), text, name, statements, directory })
+    }
+
+    /// The same script with another text, in which what is left stands where it stood.
+    pub(super) fn with_text(&self, text: String) -> Result<Self, Failure> {
+        let statements = parse_script(&text).map_err(|error| self.reject(&error))?;
+        let (shown, name, directory) = (self.shown.clone(), self.name.clone(), self.directory.clone());
+        Ok(Self { text, shown, name, statements, directory })
+    }
+
+    /// The line as a person is told it.
+    pub(super) fn place(&self, line: u64) -> String {
+        self.name.as_ref().map_or_else(|| format!("line {line}"), |name| format!("{name}:{line}"))
+    }
+
+    pub(super) fn reject(&self, error: &SqlError) -> Failure {
+        Failure::usage(error.render(&self.shown, self.name.as_deref()))
+    }
+
+    /// A session here that finds the script's files.
+    pub(super) fn session(&self, config: Config) -> Session {
+        let mut session = Session::new(config);
+        session.set_external_changes(ExternalChanges::Refused);
+        session.set_base_directory(self.directory.clone());
+        session
+    }
+
+    /// All statements as Flink is given them. What is left out is told.
+    pub(super) fn translated(&self, config: &Config) -> Result<Vec<Translated>, Failure> {
+        let mut files = self.session(config.clone());
+        let mut declare = |path: &str| declare(&mut files, path, &self.directory);
+        let translate = |statement| translate(&self.text, statement, &self.directory, &mut declare);
+        let translated: Result<Vec<_>, _> = self.statements.iter().map(translate).collect();
+        let translated = translated.map_err(|error| self.reject(&error))?;
+        for (statement, translated) in self.statements.iter().zip(&translated) {
+            for dropped in &translated.dropped {
+                let place = self.place(statement.line);
+                tracing::warn!("{place}: {dropped} is left out: Flink does not know it");
+            }
+        }
+        Ok(translated)
+    }
+
+    /// What the configuration says of jobs, as properties of a session of Flink's. `given`: KEY=VALUE of the command line.
+    pub(super) fn properties(
+        &self,
+        config: &Config,
+        given: &[String],
+    ) -> Result<BTreeMap<String, String>, Failure> {
+        let mut properties: BTreeMap<String, String> = config
+            .entries()
+            .iter()
+            .filter(|(key, _)| !OF_PROCESSES.iter().any(|of_process| key.starts_with(of_process)))
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        for pair in given {
+            let (key, value) = pair
+                .split_once('=')
+                .ok_or_else(|| Failure::usage(format!("--set {pair}: write it as --set key=value")))?;
+            properties.insert(key.trim().into(), value.trim().into());
+        }
+        // It goes with each statement.
+        properties.remove(ZONE);
+        let mut kept = BTreeMap::new();
+        for (key, value) in properties {
+            match options::key(&key, &value, &self.directory) {
+                Fate::Changed(value) => drop(kept.insert(key, value)),
+                Fate::Dropped => {
+                    tracing::warn!("the configuration key '{key}' is left out: Flink does not know it")
+                }
+                _ => drop(kept.insert(key, value)),
+            }
+        }
+        Ok(kept)
+    }
+}
+
+/// The statement that makes a table for Flink of the files that a quoted name stands for.
+fn declare(files: &mut Session, path: &str, directory: &Path) -> Result<String, SqlError> {
+    let shown = files.execute(&parse_statement(&format!("SHOW CREATE TABLE {}", quote(path)))?.node)?;
+    let declaration = match shown {
+        StatementResult::Text(text) => text,
+        StatementResult::Table { rows, .. } => rows.into_iter().flatten().collect(),
+        _ => String::new(),
+    };
+    let Statement::CreateTable(mut create) = parse_statement(&declaration)?.node else {
+        return Err(SqlError::new(ErrorKind::Validation, format!("'{path}' cannot be declared as a table")));
+    };
+    create.temporary = true;
+    create.if_not_exists = true;
+    create.name = Name(ObjectName::from(vec![Ident::with_quote('`', path)]));
+    let text = create.to_string();
+    let translated = translate(&text, &parse_statement(&text)?, directory, &mut |_| Ok(String::new()))?;
+    Ok(translated.text.unwrap_or_default())
+}
+
+/// Set by Ctrl-C and by whoever ends the process. The second time it ends at once.
+pub(super) fn interruption() -> Result<Arc<AtomicBool>, Failure> {
+    let interrupted = Arc::new(AtomicBool::new(false));
+    let handler = interrupted.clone();
+    streamkeeper_node::signals::on_end(move || {
+        if handler.swap(true, Ordering::Relaxed) {
+            std::process::exit(130);
+        }
+    })
+    .map_err(|error| Failure::job(format!("cannot wait for signals: {error}")))?;
+    Ok(interrupted)
+}
+
+/// The session there.
+pub(super) struct Remote {
+    pub(super) gateway: Gateway,
+}
+
+impl Remote {
+    pub(super) fn open(
+        http: Http,
+        properties: &BTreeMap<String, String>,
+        interrupted: Arc<AtomicBool>,
+    ) -> Result<Self, Failure> {
+        Ok(Self { gateway: Gateway::open(http, properties, interrupted)? })
+    }
+
+    /// Gives the session here the zone that the gateway is configured with, if nobody has named another.
+    pub(super) fn take_zone(&self, session: &mut Session) -> Result<(), Failure> {
+        let of_gateway = self.gateway.properties.get(ZONE).filter(|zone| *zone != "default");
+        if let Some(zone) = of_gateway.filter(|_| !session.config().entries().contains_key(ZONE)) {
+            session.set(ZONE, zone).map_err(|error| Failure::job(format!("the SQL Gateway: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Runs a statement with what goes with it beside its text; in batch mode if Flink sorts its rows only there. Flink says so before there is a
+    /// job, so nothing is done twice.
+    pub(super) fn run<T>(
+        &self,
+        session: &Session,
+        mut run: impl FnMut(&BTreeMap<String, String>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut settings = self.settings(session);
+        let done = run(&settings);
+        if !matches!(&done, Err(Error::Refused(cause)) if cause.message.contains(UNSORTED)) {
+            return done;
+        }
+        tell("Flink sorts in batch mode only: this statement runs in that");
+        settings.insert(RUNTIME_MODE.into(), "BATCH".into());
+        run(&settings)
+    }
+
+    /// What goes with each statement beside its text.
+    pub(super) fn settings(&self, session: &Session) -> BTreeMap<String, String> {
+        BTreeMap::from([(ZONE.to_owned(), session.config().get(ZONE).unwrap_or("UTC").to_owned())])
+    }
+
+    /// Makes what a statement needs, such as tables of files.
+    pub(super) fn prepare(&self, translated: &Translated, session: &Session) -> Result<(), Error> {
+        for text in &translated.before {
+            self.gateway.execute(text, &self.settings(session))?.pages(|_| Ok(true))?;
+        }
+        Ok(())
+    }
+
+    /// The error of a statement, where it stands in the script.
+    pub(super) fn explain(
+        script: &Script,
+        statement: &Spanned<Statement>,
+        translated: &Translated,
+        error: Error,
+    ) -> Failure {
+        let Error::Refused(cause) = error else { return error.into() };
+        let Cause { message, place } = &cause;
+        let message = format!("Flink: {message}");
+        let within = place.filter(|_| translated.is_as_written).map(|(line, column)| {
+            let column = if line == 1 { statement.column + column - 1 } else { column };
+            (statement.line + line - 1, column)
+        });
+        let (line, column) = within.unwrap_or((statement.line, statement.column));
+        let at = sqlparser::tokenizer::Location::new(line, column);
+        let error = SqlError::new(ErrorKind::Validation, message).at(sqlparser::tokenizer::Span::new(at, at));
+        Failure::job(error.render(&script.shown, script.name.as_deref()))
+    }
+}
+
+/// Executes a statement here, for what it says of those behind it.
+pub(super) fn follow(session: &mut Session, statement: &Statement) -> Option<StatementResult> {
+    if matches!(
+        statement,
+        Statement::CompilePlan { .. } | Statement::ExecutePlan(_) | Statement::CreateFunction(_)
+    ) {
+        return None;
+    }
+    let result = session.execute(statement).ok();
+    session.take_warnings();
+    session.take_notes().iter().for_each(|note| tell(note));
+    result
+}

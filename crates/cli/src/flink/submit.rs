@@ -1,0 +1,289 @@
+//! `streamkeeper run --target`: a script on a Flink cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hyper::Method;
+use serde_json::{Value, json};
+use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_sql::config::{Config, RUNTIME_MODE, is_batch, time_zone};
+use streamkeeper_sql::expr::shown;
+use streamkeeper_sql::parser::Statement;
+use streamkeeper_sql::session::{QueryRows, Session, StatementResult};
+
+use super::gateway::{Error, ZONE};
+use super::http::Http;
+use super::response::{Page, root};
+use super::script::Translated;
+use super::session::{Remote, Script, follow, interruption};
+use crate::Failure;
+use crate::output::print;
+use crate::output::progress::Waiting;
+use crate::output::results::{Format, Results, Settings, grid, terminal};
+
+/// How often the state of a job is asked for that is waited for.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What is to be submitted, and how.
+pub(crate) struct Submission<'a> {
+    /// The SQL Gateway's URL.
+    pub(crate) target: &'a str,
+    /// The JobManager, which is asked why a job has failed.
+    pub(crate) jobmanager: Option<&'a str>,
+    /// Text and name.
+    pub(crate) script: (String, Option<String>),
+    pub(crate) config: Config,
+    /// KEY=VALUE of the command line.
+    pub(crate) set: &'a [String],
+    pub(crate) detached: bool,
+    pub(crate) json: bool,
+    pub(crate) format: Option<Format>,
+}
+
+/// A job that was begun there.
+struct Job {
+    id: String,
+    name: String,
+}
+
+/// Executes all statements, shows what they give, and waits for their jobs.
+pub(crate) fn submit(submission: Submission<'_>) -> Result<(), Failure> {
+    let script = Script::new(submission.script.clone())?;
+    let translated = script.translated(&submission.config)?;
+    let properties = script.properties(&submission.config, submission.set)?;
+    let http = Http::new(submission.target, &submission.config).map_err(Failure::usage)?;
+    let mut config = submission.config.clone();
+    for (key, value) in submission.set.iter().filter_map(|pair| pair.split_once('=')) {
+        // Flink takes keys and values that nobody knows here, but the zone is read here as well.
+        if let Err(reason) = config.set(key.trim(), value.trim())
+            && key.trim() == ZONE
+        {
+            return Err(Failure::usage(reason));
+        }
+    }
+    let mut session = script.session(config);
+    let remote = Remote::open(http, &properties, interruption()?)?;
+    remote.take_zone(&mut session)?;
+    let mut jobs = Vec::new();
+    for (statement, translated) in script.statements.iter().zip(&translated) {
+        let mut run = Run { submission: &submission, remote: &remote, session: &mut session };
+        let begun = run.statement(&statement.node, translated);
+        jobs.extend(begun.map_err(|error| Remote::explain(&script, statement, translated, error))?);
+    }
+    if submission.detached {
+        return Ok(());
+    }
+    jobs.iter().try_for_each(|job| wait(&submission, &remote, &session, job))
+}
+
+struct Run<'a> {
+    submission: &'a Submission<'a>,
+    remote: &'a Remote,
+    session: &'a mut Session,
+}
+
+impl Run<'_> {
+    /// Executes one statement; gives the job that it has begun.
+    fn statement(&mut self, statement: &Statement, translated: &Translated) -> Result<Option<Job>, Error> {
+        let known = follow(self.session, statement);
+        if let Statement::Set(Some((key, value))) = statement
+            && key == ZONE
+        {
+            // It goes with the statements.
+            self.session.set(key, value).map_err(Failure::usage)?;
+            return Ok(None);
+        }
+        self.remote.prepare(translated, self.session)?;
+        let Some(text) = &translated.text else { return Ok(None) };
+        let is_query = match statement {
+            Statement::Query(_) => true,
+            Statement::Execute(inner) => matches!(**inner, Statement::Query(_)),
+            _ => false,
+        };
+        if is_query {
+            let known = match known {
+                Some(StatementResult::Job(job)) => job.query,
+                _ => None,
+            };
+            self.remote.run(self.session, |settings| self.query(text, known.as_ref(), settings))?;
+            return Ok(None);
+        }
+        let (mut job, mut pages) = (None, Vec::new());
+        self.remote.run(self.session, |settings| {
+            self.remote.gateway.execute(text, settings)?.pages(|page| {
+                job = job.take().or_else(|| page.job.clone());
+                pages.push(page);
+                Ok(true)
+            })
+        })?;
+        if matches!(statement, Statement::Reset(_)) {
+            self.remote.gateway.give_instants()?;
+        }
+        let Some(id) = job else {
+            self.show(&pages)?;
+            return Ok(None);
+        };
+        let name = self.session.config().get("pipeline.name").map_or_else(|| name(statement), str::to_owned);
+        let told = match self.submission.json {
+            true => format!("{}\n", json!({ "jobid": id, "name": name })),
+            false => format!("Job has been submitted with JobID {id}: {name}\n"),
+        };
+        print(&told)?;
+        Ok(Some(Job { id, name }))
+    }
+
+    /// Shows a query's rows as they come, or in the end.
+    fn query(
+        &self,
+        text: &str,
+        known: Option<&QueryRows>,
+        with: &BTreeMap<String, String>,
+    ) -> Result<(), Error> {
+        let config = self.session.config();
+        let asked = self.submission.format.or(self.submission.json.then_some(Format::Json));
+        let settings = terminal::settings(asked, config)
+            .unwrap_or_else(|| Settings::new(Format::Changelog, None, config));
+        let changelog = settings.format == Format::Changelog || self.has_changes(text, with)?;
+        let is_batch = is_batch(config) || with.contains_key(RUNTIME_MODE);
+        let bounded = is_batch || known.is_some_and(|known| known.bounded);
+        let limit = known.and_then(|known| known.limit);
+        let (results, mut begun) = (Results::default(), false);
+        let operation = self.remote.gateway.execute(text, with)?;
+        let taken = operation.pages(|page| {
+            if !begun {
+                begun = true;
+                let query = QueryRows { columns: page.columns.clone(), changelog, bounded, limit };
+                results.begin(&query, &settings, terminal::output()).map_err(Failure::usage)?;
+            }
+            if page.rows.num_rows() > 0 {
+                results.rows(page.rows).map_err(Failure::job)?;
+            }
+            Ok(!results.is_satisfied())
+        });
+        if matches!(taken, Err(Error::Interrupted)) && begun {
+            results.finish().map_err(Failure::job)?;
+            let message = "The query was ended; it may have had more rows".to_owned();
+            return Err(Failure { message, code: 1 }.into());
+        }
+        taken?;
+        Ok(results.finish().map_err(Failure::job)?)
+    }
+
+    /// Whether rows of a query are taken back, as Flink plans it.
+    fn has_changes(&self, text: &str, with: &BTreeMap<String, String>) -> Result<bool, Error> {
+        let explain = format!("EXPLAIN CHANGELOG_MODE {text}");
+        let mut plan = String::new();
+        self.remote.gateway.execute(&explain, with)?.pages(|page| {
+            plan.push_str(&cells(&page, self.session).concat().concat());
+            Ok(true)
+        })?;
+        Ok(is_updating(&plan))
+    }
+
+    /// Shows what a statement says that is no query.
+    fn show(&self, pages: &[Page]) -> Result<(), Failure> {
+        let Some(first) = pages.first() else { return Ok(()) };
+        let names: Vec<String> = first.columns.iter().map(|column| column.name.clone()).collect();
+        let rows: Vec<Vec<String>> = pages.iter().flat_map(|page| cells(page, self.session)).collect();
+        if names != ["result"] {
+            return print(&grid::table(&names, &rows));
+        }
+        let text = rows.concat().join("\n");
+        if text == "OK" { Ok(()) } else { print(&format!("{}\n", text.trim_end())) }
+    }
+}
+
+/// Whether the operator in the first line of a plan gives more than new rows.
+fn is_updating(plan: &str) -> bool {
+    let physical = plan.split_once("== Optimized Physical Plan ==\n").map_or("", |(_, rest)| rest);
+    let last = physical.lines().next().unwrap_or_default();
+    last.rsplit_once("changelogMode=[").is_some_and(|(_, mode)| !mode.starts_with("I]"))
+}
+
+/// The texts of a page.
+fn cells(page: &Page, session: &Session) -> Vec<Vec<String>> {
+    let zone = time_zone(session.config());
+    let cell = |row: usize| {
+        let columns = page.columns.iter().zip(page.rows.columns());
+        columns.map(move |(column, array)| {
+            shown(array, &column.data_type, row, zone).unwrap_or_else(|| "<NULL>".into())
+        })
+    };
+    (0..page.rows.num_rows()).map(|row| cell(row).collect()).collect()
+}
+
+/// What a job is called that has no name of its own.
+fn name(statement: &Statement) -> String {
+    let tables: Vec<String> = match statement {
+        Statement::Insert(insert) => vec![insert.table.to_string()],
+        Statement::StatementSet(inserts) => inserts.iter().map(|insert| insert.table.to_string()).collect(),
+        Statement::CreateTable(create) => vec![create.name.to_string()],
+        Statement::Execute(inner) => return name(inner),
+        _ => return "job".into(),
+    };
+    format!("insert-into_{}", tables.join(","))
+}
+
+/// Waits for the end of a job.
+fn wait(submission: &Submission<'_>, remote: &Remote, session: &Session, job: &Job) -> Result<(), Failure> {
+    let waiting = Waiting::for_what(&format!("{}  RUNNING", job.name), submission.json);
+    loop {
+        let mut state = None;
+        remote.gateway.execute("SHOW JOBS", &remote.settings(session))?.pages(|page| {
+            let rows = cells(&page, session);
+            state = state.take().or_else(|| rows.into_iter().find(|row| row.first() == Some(&job.id)));
+            Ok(true)
+        })?;
+        let state = state.and_then(|row| row.get(2).cloned());
+        match state.as_deref() {
+            Some("FINISHED") => return Ok(()),
+            Some("CANCELED") => return Err(Failure::job(format!("job {} was cancelled", job.id))),
+            Some("FAILED") => {
+                let why = reason(submission, remote, &job.id);
+                return Err(Failure::job(format!("job {} ({}) failed: {why}", job.id, job.name)));
+            }
+            Some(state) => waiting.say(format!("{}  {state}", job.name)),
+            None => return Err(Failure::job(format!("Flink does not know job {} any more", job.id))),
+        }
+        if let Err(error) = remote.gateway.pause(POLL_INTERVAL) {
+            crate::output::screen::tell(&format!("Job {} runs on", job.id));
+            return Err(error.into());
+        }
+    }
+}
+
+/// Why a job has failed, by the JobManager's REST API: that of the user, or what the gateway uses on its own host.
+fn reason(submission: &Submission<'_>, remote: &Remote, job: &str) -> String {
+    let of_gateway = || {
+        let host = remote.gateway.host();
+        let known = remote.gateway.properties.get("rest.address")?;
+        let is_same = known == host || ["localhost", "127.0.0.1", "::1"].contains(&known.as_str());
+        let port = remote.gateway.properties.get("rest.port").map_or("8081", String::as_str);
+        is_same.then(|| format!("{host}:{port}"))
+    };
+    let unknown = "its JobManager knows why; name it with -m HOST:PORT to be told here".to_owned();
+    let Some(address) = submission.jobmanager.map(str::to_owned).or_else(of_gateway) else { return unknown };
+    let asked = Http::new(&address, &submission.config)
+        .and_then(|http| http.ask(Method::GET, &format!("/jobs/{job}/exceptions"), None));
+    let answer: Option<Value> = asked.ok().and_then(|(_, text)| serde_json::from_str(&text).ok());
+    let trace =
+        answer.as_ref().and_then(|answer| answer["exceptionHistory"]["entries"][0]["stacktrace"].as_str());
+    trace.map_or(unknown, |trace| root(trace).message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plan_says_whether_rows_are_taken_back() {
+        let plan = |mode: &str| {
+            format!(
+                "== Abstract Syntax Tree ==\nx\n\n== Optimized Physical Plan ==\nCalc(select=[a]{mode})\n+- Values(changelogMode=[I,UA])"
+            )
+        };
+        let found =
+            [", changelogMode=[I]", ", changelogMode=[I,UA]", ""].map(|mode| is_updating(&plan(mode)));
+        assert_eq!(found, [false, true, false]);
+    }
+}

@@ -1,0 +1,28 @@
+//! The `streamkeeper` command line. The binary calls [`main`]. This crate is internal: its API is not stable.
+//!
+//! - `app`: arguments and dispatch; `help`: command groups in `--help`; `commands`: the subcommands
+//! - `shell`: the interactive SQL shell; `doctor`: cluster diagnostics; `flink`: scripts on a Flink cluster
+//! - [`output`]: tables, charts and progress
+//! - [`configuration`], [`rest_client`], [`zookeeper_probe`], [`resource_usage`]: shared with the benchmarks
+
+mod allocator;
+mod app;
+mod commands;
+pub mod configuration;
+mod doctor;
+mod failure;
+mod flink;
+mod help;
+pub mod output;
+pub mod resource_usage;
+pub mod rest_client;
+mod shell;
+mod version;
+pub mod zookeeper_probe;
+
+/// The allocator that the binary must install globally. [`main`] tunes it.
+pub use mimalloc::MiMalloc as Allocator;
+
+pub use self::app::{ExtraCommands, command_line, main};
+pub use self::failure::Failure;
+pub use self::help::COMMAND_GROUPS;

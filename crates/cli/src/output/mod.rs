@@ -1,0 +1,42 @@
+//! Everything that commands print: results on standard output, progress and messages on standard error.
+//!
+//! - `results`: a query's rows as tables, files and charts
+//! - `progress`: the progress line and a job's summary; [`numbers`]: human-readable counts and sizes
+//! - `screen`: redraws a live view without mixing it with log lines
+
+pub mod numbers;
+pub(crate) mod progress;
+pub(crate) mod results;
+pub(crate) mod screen;
+
+use std::io::Write;
+
+use self::results::listed_as_arrow;
+use self::screen::visible;
+use crate::Failure;
+
+/// Prints a result, whatever text of users is in it.
+pub fn print(text: &str) -> Result<(), Failure> {
+    print_as_it_is(&visible(text))
+}
+
+/// Prints a table of texts as a stream of Arrow's record batches.
+pub(crate) fn print_as_arrow(names: &[String], rows: &[Vec<String>]) -> Result<(), Failure> {
+    print_bytes(&listed_as_arrow(names, rows).map_err(Failure::job)?)
+}
+
+/// Prints what the reader is to have to the letter, such as rows.
+pub(crate) fn print_as_it_is(text: &str) -> Result<(), Failure> {
+    print_bytes(text.as_bytes())
+}
+
+/// A reader that has gone (`| head`) is not an error of ours.
+fn print_bytes(bytes: &[u8]) -> Result<(), Failure> {
+    let mut out = std::io::stdout().lock();
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => {
+            Err(Failure::job(format!("cannot write to standard output: {e}")))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,213 @@
+//! Rows as a picture: times on one side give lines, names give bars.
+//!
+//! - [`drawing`]: where each part stands; [`svg`]: as a drawing, by itself or in a web page; [`png`]: as pixels
+//! - [`bars`]: with characters, for a terminal
+//!
+//! Invariant: a text of users is text in the picture, never a part of its code.
+
+mod bars;
+mod drawing;
+mod png;
+mod svg;
+
+use std::collections::HashMap;
+
+use arrow::array::RecordBatch;
+use streamkeeper_connectors::encode::plain_number;
+use streamkeeper_connectors::schema::{Field, TypeKind};
+use streamkeeper_sql::expr::shown;
+use streamkeeper_sql::zone::Zone;
+
+/// More points than this are not told apart; the rows behind them are counted.
+const MAX_POINTS: usize = 10_000;
+/// So many names have a bar each.
+const MAX_BARS: usize = 40;
+/// So many lines or colours can be told apart.
+const MAX_SERIES: usize = 8;
+
+/// How the picture is made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Svg,
+    Html,
+    Png,
+    /// With characters, in so many columns.
+    Characters(usize),
+}
+
+/// A column of numbers, or those of one name.
+struct Series {
+    name: String,
+    /// By the place of what they belong to.
+    values: Vec<Option<f64>>,
+}
+
+/// What is drawn.
+struct Chart {
+    title: String,
+    /// What the numbers belong to: names, or times in their order.
+    labels: Vec<String>,
+    /// Seconds since the first, if they are times.
+    times: Option<Vec<f64>>,
+    series: Vec<Series>,
+    /// Names that have no place.
+    left_out: usize,
+}
+
+/// Takes rows until there are no more.
+pub(super) struct ChartWriter {
+    kind: Kind,
+    columns: Vec<Field>,
+    zone: Zone,
+    rows: Vec<Vec<Option<String>>>,
+    all: usize,
+}
+
+impl ChartWriter {
+    /// # Errors
+    /// When there is no column of numbers, or nothing that they belong to.
+    pub(super) fn new(kind: Kind, columns: &[Field], zone: Zone) -> Result<Self, String> {
+        let numbers = columns.iter().filter(|column| is_number(&column.data_type.kind)).count();
+        if numbers == 0 || columns.len() < 2 {
+            return Err("a chart needs a column of names or times, and one of numbers behind it: SELECT city, SUM(fee) …".to_owned());
+        }
+        Ok(Self { kind, columns: columns.to_vec(), zone, rows: Vec::new(), all: 0 })
+    }
+
+    pub(super) fn rows(&mut self, batch: &RecordBatch) {
+        self.all += batch.num_rows();
+        let left = MAX_POINTS.saturating_sub(self.rows.len());
+        for row in 0..batch.num_rows().min(left) {
+            let cells = batch.columns().iter().zip(&self.columns);
+            self.rows
+                .push(cells.map(|(array, column)| shown(array, &column.data_type, row, self.zone)).collect());
+        }
+    }
+
+    /// The picture.
+    ///
+    /// # Errors
+    /// When it cannot be made.
+    pub(super) fn finish(&self) -> Result<Vec<u8>, String> {
+        let chart = Chart::new(&self.columns, &self.rows, self.all - self.rows.len());
+        Ok(match self.kind {
+            Kind::Svg => svg::draw(&chart).into_bytes(),
+            Kind::Html => svg::page(&chart).into_bytes(),
+            Kind::Png => png::draw(&chart)?,
+            Kind::Characters(width) => bars::draw(&chart, width).into_bytes(),
+        })
+    }
+}
+
+fn is_number(kind: &TypeKind) -> bool {
+    use TypeKind as T;
+    matches!(kind, T::TinyInt | T::SmallInt | T::Int | T::BigInt | T::Float | T::Double | T::Decimal { .. })
+}
+
+fn is_time(kind: &TypeKind) -> bool {
+    matches!(kind, TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_))
+}
+
+/// Seconds of `yyyy-MM-dd[ HH:mm:ss[.fraction]]`, as it is shown.
+fn seconds(text: &str) -> Option<f64> {
+    let text = if text.len() == 10 { format!("{text} 00:00:00") } else { text.to_owned() };
+    let time = chrono::NaiveDateTime::parse_from_str(&text, "%Y-%m-%d %H:%M:%S%.f").ok()?;
+    Some(time.and_utc().timestamp_millis() as f64 / 1000.0)
+}
+
+impl Chart {
+    fn new(columns: &[Field], rows: &[Vec<Option<String>>], mut left_out: usize) -> Self {
+        let kind = |at: usize| &columns[at].data_type.kind;
+        let of_times = (0..columns.len()).find(|at| is_time(kind(*at)));
+        // What is no number names the others; if all are, the first does.
+        let label = of_times.or_else(|| (0..columns.len()).find(|at| !is_number(kind(*at)))).unwrap_or(0);
+        let numbers: Vec<usize> =
+            (0..columns.len()).filter(|at| *at != label && is_number(kind(*at))).take(MAX_SERIES).collect();
+        // Of time, name and number each name has a line.
+        let name = (0..columns.len())
+            .find(|at| *at != label && !is_number(kind(*at)))
+            .filter(|_| numbers.len() == 1);
+        let (mut labels, mut series): (Vec<String>, Vec<Series>) = (Vec::new(), Vec::new());
+        let mut places: HashMap<String, usize> = HashMap::new();
+        for row in rows {
+            let mut values = Vec::with_capacity(numbers.len());
+            for at in &numbers {
+                let of = name
+                    .map_or_else(|| columns[*at].name.clone(), |name| row[name].clone().unwrap_or_default());
+                let found = series.iter().position(|known| known.name == of).unwrap_or(series.len());
+                if found == MAX_SERIES {
+                    continue;
+                }
+                if found == series.len() {
+                    series.push(Series { name: of, values: Vec::new() });
+                }
+                values.push((found, row[*at].as_deref().and_then(|text| text.parse::<f64>().ok())));
+            }
+            let text = row[label].clone().unwrap_or_else(|| "NULL".to_owned());
+            // A second value for the same name or time has a place of its own.
+            let is_free = |place: &usize| {
+                values.iter().all(|(at, _)| series[*at].values.get(*place).copied().flatten().is_none())
+            };
+            let place = places.get(&text).copied().filter(is_free).unwrap_or(labels.len());
+            if place == labels.len() {
+                labels.push(text.clone());
+                places.insert(text, place);
+            }
+            for (at, value) in values {
+                let of = &mut series[at].values;
+                of.resize(of.len().max(place + 1), None);
+                of[place] = value;
+            }
+        }
+        let times =
+            of_times.and_then(|_| labels.iter().map(|text| seconds(text)).collect::<Option<Vec<f64>>>());
+        if times.is_none() && labels.len() > MAX_BARS {
+            left_out += labels.len() - MAX_BARS;
+            labels.truncate(MAX_BARS);
+        }
+        series.iter_mut().for_each(|series| series.values.resize(labels.len(), None));
+        let names: Vec<&str> = numbers.iter().map(|at| columns[*at].name.as_str()).collect();
+        let title = format!("{} by {}", names.join(", "), columns[label].name);
+        Self { title, labels, times, series, left_out }
+    }
+
+    /// The least and the greatest value, 0 among them for bars.
+    fn range(&self) -> (f64, f64) {
+        let values = self.series.iter().flat_map(|series| series.values.iter().flatten().copied());
+        let values = values.filter(|value| value.is_finite());
+        let start = if self.times.is_some() { (f64::INFINITY, f64::NEG_INFINITY) } else { (0.0, 0.0) };
+        let (least, most) = values.fold(start, |(least, most), value| (least.min(value), most.max(value)));
+        match most - least {
+            spread if spread > 0.0 => (least, most),
+            _ if least.is_finite() => (least.min(0.0), most.max(least + 1.0)),
+            _ => (0.0, 1.0),
+        }
+    }
+}
+
+/// Round numbers from `least` to `most`, about `count` of them.
+fn ticks(least: f64, most: f64, count: usize) -> Vec<f64> {
+    let rough = (most - least) / count.max(1) as f64;
+    let power = 10f64.powf(rough.log10().floor());
+    let step =
+        [1.0, 2.0, 5.0, 10.0].into_iter().map(|of| of * power).find(|step| *step >= rough).unwrap_or(rough);
+    let first = (least / step).ceil();
+    (0..=count * 2)
+        .map(|at| (first + at as f64) * step)
+        .take_while(|tick| *tick <= most + step * 1e-9)
+        .collect()
+}
+
+/// A number as an axis has it: `1,200,000` and `0.25`.
+fn number(value: f64) -> String {
+    let text = plain_number((value * 1e6).round() / 1e6);
+    let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
+    let digits = whole.trim_start_matches('-');
+    let grouped = digits.parse().map_or_else(|_| digits.to_owned(), crate::output::numbers::count);
+    let sign = if whole.starts_with('-') { "-" } else { "" };
+    let fraction = fraction.trim_end_matches('0');
+    if fraction.is_empty() { format!("{sign}{grouped}") } else { format!("{sign}{grouped}.{fraction}") }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,220 @@
+//! Rows as a table that is drawn while they come: the first rows decide how wide its columns are.
+
+use arrow::array::{Array, AsArray, RecordBatch};
+use arrow::datatypes::{Float64Type, Int8Type};
+use streamkeeper_connectors::encode::plain_number;
+use streamkeeper_connectors::schema::{Field, TypeKind};
+use streamkeeper_sql::expr::shown;
+use streamkeeper_sql::zone::Zone;
+use streamkeeper_text::one_line;
+
+use super::grid::{self, Column};
+use crate::output::numbers::count;
+
+/// Rows that are looked at before the first is drawn.
+const FIRST_ROWS: usize = 10_000;
+/// Columns of texts whose rows are not waited for are not wider than this, as in Flink's client.
+const MAX_WIDTH: usize = 30;
+/// What stands for NULL, as in Flink's client.
+const NULL: &str = "<NULL>";
+
+/// Draws rows.
+pub(super) struct TableWriter {
+    columns: Vec<Field>,
+    zone: Zone,
+    /// Of the terminal; `None`: nothing is cut.
+    terminal: Option<usize>,
+    /// Rows come with their kinds, and are shown at once.
+    changes: bool,
+    /// The cells of all rows that are not drawn yet.
+    waiting: Vec<String>,
+    layout: Option<Layout>,
+    /// More rows are not drawn.
+    most: u64,
+    /// Those that came.
+    all: u64,
+    /// Those that were drawn.
+    rows: u64,
+}
+
+enum Layout {
+    Grid(Vec<Column>),
+    /// A line per cell: for what has no room, or is asked for so.
+    Vertical {
+        names: usize,
+    },
+}
+
+impl TableWriter {
+    pub(super) fn new(columns: &[Field], zone: Zone, terminal: Option<usize>, changes: bool) -> Self {
+        let mut columns = columns.to_vec();
+        columns.iter_mut().for_each(|column| column.name = one_line(&column.name).into_owned());
+        if changes {
+            columns.insert(0, Field::new("op", TypeKind::Char(2).into()));
+        }
+        Self {
+            columns,
+            zone,
+            terminal,
+            changes,
+            waiting: Vec::new(),
+            layout: None,
+            most: u64::MAX,
+            all: 0,
+            rows: 0,
+        }
+    }
+
+    /// Draws so many rows, and counts the others.
+    pub(super) fn with_most(self, most: Option<u64>) -> Self {
+        Self { most: most.unwrap_or(u64::MAX), ..self }
+    }
+
+    /// Draws a line per cell.
+    pub(super) fn vertical(self) -> Self {
+        let layout = self.vertical_layout();
+        Self { layout: Some(layout), ..self }
+    }
+
+    fn vertical_layout(&self) -> Layout {
+        Layout::Vertical { names: self.columns.iter().map(|c| grid::width(&c.name)).max().unwrap_or(0) }
+    }
+
+    /// Takes all rows of a batch; the answer is what can be drawn of them.
+    pub(super) fn rows(&mut self, batch: &RecordBatch) -> String {
+        let first = usize::from(self.changes);
+        let columns = &self.columns[first..];
+        let kinds = batch.columns().get(columns.len()).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        let left = self.most.saturating_sub(self.all);
+        self.all += batch.num_rows() as u64;
+        for row in 0..batch.num_rows().min(usize::try_from(left).unwrap_or(usize::MAX)) {
+            if self.changes {
+                let kind = ["+I", "-U", "+U", "-D"].get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
+                self.waiting.push((*kind.unwrap_or(&"??")).to_owned());
+            }
+            for (array, column) in batch.columns().iter().zip(columns) {
+                let number = array
+                    .as_primitive_opt::<Float64Type>()
+                    .filter(|_| column.data_type.kind == TypeKind::Double);
+                let text = match number {
+                    Some(numbers) => numbers.is_valid(row).then(|| plain_number(numbers.value(row))),
+                    None => shown(array, &column.data_type, row, self.zone),
+                };
+                self.waiting.push(text.map_or_else(|| NULL.to_owned(), |text| one_line(&text).into_owned()));
+            }
+        }
+        let mut out = String::new();
+        let is_enough = self.waiting.len() >= FIRST_ROWS * self.columns.len() || self.all >= self.most;
+        if self.changes || self.layout.is_some() || is_enough {
+            self.draw(&mut out);
+        }
+        out
+    }
+
+    /// The end of the table.
+    pub(super) fn finish(&mut self) -> String {
+        let mut out = String::new();
+        self.draw(&mut out);
+        if let (Some(Layout::Grid(columns)), true) = (&self.layout, self.rows > 0) {
+            grid::border(columns, &mut out);
+        }
+        if self.changes {
+            let rows = if self.rows == 1 { "row" } else { "rows" };
+            return out + &format!("Received a total of {} {rows}\n", self.rows);
+        }
+        if self.all > self.rows {
+            return out
+                + &format!(
+                    "The first {} of {} rows. \\o FILE or --output FILE writes all of them, --format table shows them\n",
+                    self.rows,
+                    count(self.all)
+                );
+        }
+        out + &grid::in_set(self.rows)
+    }
+
+    fn draw(&mut self, out: &mut String) {
+        let waiting = std::mem::take(&mut self.waiting);
+        if waiting.is_empty() {
+            return;
+        }
+        let layout = match self.layout.take() {
+            Some(layout) => layout,
+            None => self.begin(&waiting, out),
+        };
+        for cells in waiting.chunks(self.columns.len()) {
+            self.rows += 1;
+            match &layout {
+                Layout::Grid(columns) => grid::line(columns, cells.iter().map(String::as_str), out),
+                Layout::Vertical { names } => {
+                    let stars = "*".repeat(27);
+                    out.push_str(&format!("{stars} {}. row {stars}\n", self.rows));
+                    for (column, cell) in self.columns.iter().zip(cells) {
+                        let before = " ".repeat(names - grid::width(&column.name));
+                        out.push_str(&format!("{before}{}: {cell}\n", column.name));
+                    }
+                }
+            }
+        }
+        self.layout = Some(layout);
+    }
+
+    /// Finds a layout by these rows, and draws what comes before them.
+    fn begin(&self, cells: &[String], out: &mut String) -> Layout {
+        let count = self.columns.len();
+        let column = |(at, column): (usize, &Field)| {
+            let kind = &column.data_type.kind;
+            let widest =
+                cells.iter().skip(at).step_by(count).map(|cell| grid::width(cell)).max().unwrap_or(0);
+            // More may come that nobody has seen yet.
+            let widest = if self.changes { widest.max(usual_width(kind)).min(at_most(kind)) } else { widest };
+            let (right, cut) = (is_number(kind), is_text(kind) && self.terminal.is_some());
+            Column { width: widest.max(grid::width(&column.name)), right, cut }
+        };
+        let mut columns: Vec<Column> = self.columns.iter().enumerate().map(column).collect();
+        if self.terminal.is_some_and(|terminal| !grid::fit(&mut columns, terminal)) {
+            return self.vertical_layout();
+        }
+        grid::border(&columns, out);
+        grid::line(&columns, self.columns.iter().map(|column| column.name.as_str()), out);
+        grid::border(&columns, out);
+        Layout::Grid(columns)
+    }
+}
+
+fn is_number(kind: &TypeKind) -> bool {
+    use TypeKind as T;
+    matches!(kind, T::TinyInt | T::SmallInt | T::Int | T::BigInt | T::Float | T::Double | T::Decimal { .. })
+}
+
+/// A part of it still says something.
+fn is_text(kind: &TypeKind) -> bool {
+    use TypeKind as T;
+    match kind {
+        T::Char(length) => *length > 2,
+        T::Varchar(_) | T::Binary(_) | T::Varbinary(_) => true,
+        T::Array(_) | T::Map(..) | T::Multiset(_) | T::Row(_) => true,
+        _ => false,
+    }
+}
+
+/// The places that values of a type often need.
+fn usual_width(kind: &TypeKind) -> usize {
+    use TypeKind as T;
+    match kind {
+        T::Char(length) => (*length as usize).min(MAX_WIDTH),
+        T::Boolean | T::TinyInt | T::SmallInt | T::Null => NULL.len(),
+        T::Int => 11,
+        T::BigInt | T::Double => 20,
+        T::Float => 15,
+        T::Decimal { precision, .. } => usize::from(*precision) + 2,
+        T::Date => 10,
+        T::Time(precision) => 9 + usize::from(*precision),
+        T::Timestamp(precision) | T::TimestampLtz(precision) => 20 + usize::from(*precision),
+        _ => MAX_WIDTH,
+    }
+}
+
+fn at_most(kind: &TypeKind) -> usize {
+    if is_text(kind) { MAX_WIDTH } else { usize::MAX }
+}

@@ -1,0 +1,200 @@
+//! How all commands ask JobManagers: with TLS and a login, as the configuration and the environment say.
+//!
+//! Invariant: no argument holds a password, which others on this machine could see; the configuration names a variable or a file.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION};
+use serde_json::Value;
+use streamkeeper_cluster::config::{ClusterConfig, LOGIN};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_net::answer::Answer;
+use streamkeeper_net::blocking::{Body, Client, Method, Request};
+use streamkeeper_net::client::{ClientSettings, Tls, Unanswered, trusting};
+use streamkeeper_net::proxy::Proxy;
+
+use crate::Failure;
+
+/// Holds `user:password` or a token, unless the configuration says where that is.
+const LOGIN_ENV: &str = "STREAMKEEPER_LOGIN";
+
+/// More headers for each request, as `name:value`, one a line: Flink's command line has it.
+const HEADERS_ENV: &str = "FLINK_REST_CLIENT_HEADERS";
+
+/// What to do about an answer that asks who one is.
+pub const HINT: &str = "put user:password, or a token, into $STREAMKEEPER_LOGIN, or name a file with it: security.rest.login: file:PATH";
+
+/// How long a connection may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a request is sent on: a JobManager that does not lead may name the one that does, and a proxy the address with TLS.
+const MAX_REDIRECTS: usize = 5;
+
+/// A way to JobManagers.
+#[derive(Clone)]
+pub struct Rest {
+    client: Client,
+    headers: HeaderMap,
+    scheme: &'static str,
+}
+
+impl Rest {
+    /// For requests that take no longer than `time`, and answers of at most `max_bytes`. `address`: one that is to be asked, which may begin
+    /// with `https://`.
+    pub fn new(
+        config: &Config,
+        time: Duration,
+        max_bytes: usize,
+        address: Option<&str>,
+    ) -> Result<Self, Failure> {
+        let cluster = ClusterConfig::new(config.clone());
+        let headers = headers(&cluster)?;
+        let is_secure = cluster.rest_is_secure() || address.is_some_and(|at| at.starts_with("https://"));
+        let tls: Tls = if is_secure {
+            let settings = cluster.rest_certificates();
+            let tls = streamkeeper_tls::client(streamkeeper_cluster::rest::names(&settings), &settings);
+            let tls = tls.map_err(|error| Failure::usage(format!("TLS with the REST API: {error}")))?;
+            Arc::new(move || Ok(tls.clone()))
+        } else {
+            trusting(None)
+        };
+        let settings = ClientSettings {
+            patience: CONNECT_TIMEOUT.min(time),
+            idleness: time,
+            tls,
+            proxy: Proxy::of_environment(),
+        };
+        let scheme = if is_secure { "https" } else { "http" };
+        Ok(Self { client: Client::new(settings, max_bytes), headers, scheme })
+    }
+
+    /// What the JobManager at an address answers, or whom it names.
+    pub fn ask(
+        &self,
+        address: &str,
+        method: &Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Answer, Unanswered> {
+        let (mut url, mut headers) = (self.url(address, path), self.headers.clone());
+        if body.is_some() {
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        }
+        let body = body.map(Value::to_string).unwrap_or_default();
+        for _ in 0..MAX_REDIRECTS {
+            let request = Request::builder().method(method).uri(&url).body(Body::from(body.clone()));
+            let mut request = request.map_err(|_| Unanswered::wrong(format!("`{url}` is no URL")))?;
+            *request.headers_mut() = headers.clone();
+            let answer = self.client.ask(request)?;
+            match there(&url, method, &answer) {
+                Some(there) => url = there,
+                None => return Ok(answer),
+            }
+            // It is for the one that was named.
+            headers.remove(AUTHORIZATION);
+        }
+        Err(Unanswered::wrong(format!("one names the other as the place of {path}")))
+    }
+
+    /// Where this path is at a JobManager.
+    pub fn url(&self, address: &str, path: &str) -> String {
+        match address.contains("://") {
+            true => format!("{}{path}", address.trim_end_matches('/')),
+            false => format!("{}://{address}{path}", self.scheme),
+        }
+    }
+}
+
+/// Where an answer sends a request.
+fn there(url: &str, method: &Method, answer: &Answer) -> Option<String> {
+    match answer.status.as_u16() {
+        307 | 308 => {}
+        301..=303 if *method == Method::GET => {}
+        _ => return None,
+    }
+    let there = answer.headers.get(LOCATION)?.to_str().ok()?;
+    match there.starts_with('/') {
+        true => Some(url.splitn(4, '/').take(3).collect::<Vec<_>>().join("/") + there),
+        false => Some(there.to_owned()),
+    }
+}
+
+/// What goes with each request.
+fn headers(cluster: &ClusterConfig) -> Result<HeaderMap, Failure> {
+    let of_flink = std::env::var(HEADERS_ENV).unwrap_or_default();
+    let mut headers = parse_headers(&of_flink).map_err(Failure::usage)?;
+    let login = match cluster.login().map_err(Failure::usage)? {
+        Some(login) => Some(login),
+        None => match std::env::var(LOGIN_ENV) {
+            Ok(text) if !text.is_empty() => {
+                let named = |error| Failure::usage(format!("${LOGIN_ENV}: {error}"));
+                Some(ClusterConfig::login_of(&text).map_err(named)?)
+            }
+            _ => None,
+        },
+    };
+    if let Some(login) = login {
+        let value = HeaderValue::from_str(login.header());
+        let mut value = value
+            .map_err(|_| Failure::usage(format!("{LOGIN}: it has characters that no header can have")))?;
+        value.set_sensitive(true);
+        headers.retain(|(name, _)| *name != AUTHORIZATION);
+        headers.push((AUTHORIZATION, value));
+    }
+    let mut all = HeaderMap::new();
+    all.extend(headers);
+    Ok(all)
+}
+
+fn parse_headers(text: &str) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+    let lines = text.split(['\n', '\r']).enumerate().filter(|(_, line)| !line.trim().is_empty());
+    let header = |(at, line): (usize, &str)| {
+        // What stands there may be a secret.
+        let wrong = || format!("${HEADERS_ENV}: line {} is no header: write it as name:value", at + 1);
+        let (name, value) = line.split_once(':').ok_or_else(wrong)?;
+        let name = name.trim().parse::<HeaderName>().map_err(|_| wrong())?;
+        let mut value = value.trim().parse::<HeaderValue>().map_err(|_| wrong())?;
+        value.set_sensitive(true);
+        Ok((name, value))
+    };
+    lines.map(header).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flinks_headers_are_read_and_never_shown() {
+        let headers = parse_headers("Authorization: Basic abc:d\n\nx-a:b\n").expect("headers");
+        let text = |at: usize| (headers[at].0.as_str(), headers[at].1.to_str().expect("text"));
+        assert_eq!((headers.len(), text(0), text(1)), (2, ("authorization", "Basic abc:d"), ("x-a", "b")));
+        assert!(!format!("{headers:?}").contains("abc"));
+        let wrong = parse_headers("a:b\nhunter2").expect_err("no header");
+        assert!(wrong.contains("line 2") && !wrong.contains("hunter2"), "{wrong}");
+    }
+
+    #[test]
+    fn an_address_may_say_that_it_has_tls() {
+        let config = Config::with_keys(streamkeeper_cluster::config::KEYS);
+        let rest = Rest::new(&config, Duration::from_secs(1), 1, None);
+        let rest = rest.map_err(|failure| failure.message).expect("a way");
+        assert_eq!(rest.url("a:1", "/jobs"), "http://a:1/jobs");
+        assert_eq!(rest.url("https://a:1/", "/jobs"), "https://a:1/jobs");
+    }
+
+    #[test]
+    fn an_answer_may_send_a_request_to_another_place() {
+        let sent = |method: Method, status: u16, location: &str| {
+            let headers = [(LOCATION, location.parse().expect("a header"))].into_iter().collect();
+            let status = status.try_into().expect("a status");
+            there("http://a:1/b/c", &method, &Answer { status, headers, body: Default::default() })
+        };
+        assert_eq!(sent(Method::GET, 307, "https://d:2/b").as_deref(), Some("https://d:2/b"));
+        assert_eq!(sent(Method::POST, 308, "/x/y").as_deref(), Some("http://a:1/x/y"));
+        assert_eq!(sent(Method::GET, 301, "/").as_deref(), Some("http://a:1/"));
+        // A browser would send a GET instead, and nothing would be done.
+        assert_eq!((sent(Method::POST, 302, "/x"), sent(Method::GET, 200, "/x")), (None, None));
+    }
+}

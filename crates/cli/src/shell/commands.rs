@@ -1,0 +1,108 @@
+//! Parses the shell's own commands, such as `HELP`, `SOURCE` and `\o`.
+
+use streamkeeper_node::sql::scan::{Kind, Piece, pieces};
+
+/// What the shell does itself.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Command {
+    Help,
+    Quit,
+    Clear,
+    /// Runs the statements of a file.
+    Source(String),
+    /// Writes results to a file; `None`: to the terminal again.
+    Output(Option<String>),
+    /// Draws results as charts, or no more.
+    Chart,
+    /// A statement that a short form stands for.
+    Sql(String),
+}
+
+/// The commands, as `HELP` lists them.
+pub(super) const COMMANDS: &[(&str, &str)] = &[
+    ("HELP;", "this list"),
+    ("SHOW TABLES;  DESCRIBE t;", "what there is; also \\dt and \\d t"),
+    ("SET;  SET 'key' = 'value';  RESET;", "the configuration"),
+    ("SHOW JOBS;  STOP JOB 'id';", "the jobs of this shell, or of the cluster"),
+    ("SOURCE 'file.sql';", "run the statements of a file; also \\i FILE"),
+    ("SELECT … \\G", "show one column a line"),
+    ("\\o FILE", "write results to a file; \\o alone: here again"),
+    ("\\chart", "draw results as charts; once more: as tables"),
+    ("CLEAR;", "clear the screen"),
+    ("QUIT;", "leave; also EXIT; and Ctrl-D"),
+];
+
+/// Reads a line as a command that needs no `;`: a word by itself, or one that begins with `\` as in psql, or `.` as in DuckDB.
+pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
+    let line = line.trim();
+    let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+    if !name.starts_with(['\\', '.']) {
+        return match command(line) {
+            Some(Ok(Command::Source(_)) | Err(_)) => None,
+            found => found,
+        };
+    }
+    let argument = unquoted(rest.trim().trim_end_matches(';').trim_end());
+    let file = || argument.clone().ok_or_else(|| format!("{name} needs the name of a file"));
+    Some(match name.trim_end_matches(';') {
+        "\\q" | ".quit" | ".exit" => Ok(Command::Quit),
+        "\\?" | "\\h" | ".help" => Ok(Command::Help),
+        "\\chart" | ".chart" => Ok(Command::Chart),
+        "\\o" | ".output" => Ok(Command::Output(argument)),
+        "\\i" | ".read" => file().map(Command::Source),
+        "\\dt" | "\\d" | ".tables" | ".schema" => Ok(Command::Sql(match argument {
+            Some(table) => format!("DESCRIBE {table}"),
+            None => "SHOW TABLES".to_owned(),
+        })),
+        other => Err(format!("there is no command {other}; HELP; lists them")),
+    })
+}
+
+/// Reads a statement as a command of the shell; `None`: it is SQL.
+pub(super) fn command(statement: &str) -> Option<Result<Command, String>> {
+    let words: Vec<Piece<'_>> = pieces(statement).filter(|piece| piece.kind != Kind::Comment).collect();
+    let first = words.first()?;
+    if first.is("SOURCE") {
+        let file = match &words[1..] {
+            [file] if file.kind == Kind::Quoted('\'') => unquoted(file.text),
+            _ => None,
+        };
+        return Some(file.map(Command::Source).ok_or_else(|| "write it as SOURCE 'file.sql';".to_owned()));
+    }
+    let alone = [
+        ("HELP", Command::Help),
+        ("QUIT", Command::Quit),
+        ("EXIT", Command::Quit),
+        ("CLEAR", Command::Clear),
+    ];
+    let found = alone.into_iter().find(|(word, _)| words.len() == 1 && first.is(word));
+    found.map(|(_, command)| Ok(command))
+}
+
+/// A text without the quotes around it; `None`: it is empty.
+fn unquoted(text: &str) -> Option<String> {
+    let inner = text.strip_prefix('\'').and_then(|text| text.strip_suffix('\''));
+    let text = inner.map_or_else(|| text.to_owned(), |inner| inner.replace("''", "'"));
+    (!text.is_empty()).then_some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_are_told_from_statements() {
+        let file = |name: &str| Some(Ok(Command::Source(name.to_owned())));
+        assert_eq!(command("source 'it''s.sql'"), file("it's.sql"));
+        assert!(matches!(command("SOURCE x"), Some(Err(_))));
+        assert_eq!(command("/* out */ Exit"), Some(Ok(Command::Quit)));
+        assert_eq!(command("SELECT help"), None);
+        assert_eq!(command_line(" quit "), Some(Ok(Command::Quit)));
+        assert_eq!(command_line("SOURCE 'x'"), None);
+        assert_eq!(command_line("\\i my file.sql"), file("my file.sql"));
+        assert_eq!(command_line(".output 'a b'"), Some(Ok(Command::Output(Some("a b".into())))));
+        assert_eq!(command_line("\\o"), Some(Ok(Command::Output(None))));
+        assert_eq!(command_line("\\d t;"), Some(Ok(Command::Sql("DESCRIBE t".into()))));
+        assert!(matches!(command_line("\\x"), Some(Err(_))) && matches!(command_line("\\i"), Some(Err(_))));
+    }
+}

@@ -1,0 +1,434 @@
+//! `streamkeeper sql` at a terminal: a shell for SQL, in this process or on a cluster.
+//!
+//! - `commands`: the shell's own commands. Statement splitting and completion are in `streamkeeper_node::sql`
+//! - `terminal`, `history`: lines, and earlier ones
+//! - `jobs`: what runs in this process; `query`: rows while they come
+//!
+//! Invariant: whatever fails, fails alone. The shell ends when its user says so, or with the terminal.
+
+mod commands;
+mod history;
+mod jobs;
+mod query;
+mod terminal;
+
+use std::cell::RefCell;
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+use streamkeeper_connectors::collect::RowConsumer;
+use streamkeeper_node::sql::statements::{Complete, Shape, split};
+use streamkeeper_sql::error::SqlError;
+use streamkeeper_sql::parser::{ShowKind, Spanned, Statement, parse_script};
+use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+
+use self::commands::{COMMANDS, Command, command, command_line};
+use self::history::History;
+use self::jobs::{Jobs, told};
+use self::terminal::{Interrupt, Line, Terminal};
+use crate::Failure;
+use crate::commands::cluster::{Remote, job_ids};
+use crate::commands::sql::{Script, SqlArgs, configuration, read_script, start};
+use crate::commands::{explain_analyze, session_file};
+use crate::output::results::file::format_of;
+use crate::output::results::grid::table;
+use crate::output::results::{Format, Results, Settings};
+use crate::output::screen::tell;
+use crate::output::{print, print_as_arrow, print_as_it_is, progress, screen};
+
+const PROMPT: &str = "SQL> ";
+const CONTINUATION: &str = "  -> ";
+
+/// A statement that is typed is no longer than this, in bytes: a script is.
+const MAX_TYPED_BYTES: usize = 1 << 20;
+
+/// Files that SOURCE one another, at most.
+const MAX_SOURCES: usize = 16;
+
+/// What follows a statement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Statement,
+    /// The user leaves.
+    End,
+}
+
+/// A shell and all that its statements have changed.
+struct Shell {
+    session: Rc<RefCell<Session>>,
+    /// The cluster that runs the jobs, if this process does not.
+    cluster: Option<Remote>,
+    jobs: Jobs,
+    /// The INSERTs since BEGIN STATEMENT SET, as text, for a cluster.
+    inserts: Option<Vec<String>>,
+    /// With what the first job begins.
+    from: Option<PathBuf>,
+    /// Nobody is there to see it if there is none.
+    terminal: Option<Terminal>,
+    interrupt: Interrupt,
+    /// The form of rows, if the user has said it.
+    format: Option<Format>,
+    /// Where results go instead of standard output.
+    output: Option<Output>,
+    /// Files whose statements are being run.
+    sources: usize,
+    /// Whether the user has been told what would end with the shell.
+    is_warned: bool,
+}
+
+/// A file that results go to.
+struct Output {
+    path: PathBuf,
+    file: File,
+    /// What its name says.
+    format: Option<Format>,
+    /// There is a result in it.
+    is_used: bool,
+}
+
+/// Runs statements as they are typed, or those of a script.
+pub(crate) fn run(args: &SqlArgs, is_typed: bool) -> Result<(), Failure> {
+    let mut session = Session::new(configuration(args)?);
+    let interrupt = Interrupt::watch().map_err(Failure::job)?;
+    let connect = |address: &String| Remote::new(address, &mut session, interrupt.flag());
+    let cluster = args.jobmanager.as_ref().map(connect).transpose()?;
+    session_file::name_tables(&args.table, &mut session)?;
+    let session = Rc::new(RefCell::new(session));
+    let mut shell = Shell {
+        session: session.clone(),
+        cluster,
+        jobs: Jobs::default(),
+        inserts: None,
+        from: args.from_checkpoint.clone(),
+        terminal: None,
+        interrupt,
+        format: args.format,
+        output: None,
+        sources: 0,
+        is_warned: false,
+    };
+    if let Some(path) = &args.output {
+        shell.obey(Command::Output(Some(path.display().to_string())))?;
+    }
+    if let Some(path) = &args.init {
+        let Script { text, name, .. } = Script::init(path)?;
+        shell.execute(&text, name.as_deref())?;
+    }
+    if !is_typed {
+        let (text, name) = read_script(args.file.as_deref(), args.execute.as_deref())?;
+        return shell.execute(&text, name.as_deref()).map(drop);
+    }
+    let history = args.history.clone().or_else(History::usual_path);
+    let (terminal, trouble) = Terminal::open(session, history).map_err(Failure::job)?;
+    shell.terminal = Some(terminal);
+    if !args.quiet {
+        let version = env!("CARGO_PKG_VERSION");
+        let place = args.jobmanager.as_ref().map_or_else(String::new, |address| format!(" on {address}"));
+        tell(&format!(
+            "Streamkeeper {version}{place}. Statements end with ; and TAB completes. HELP; lists commands, QUIT; leaves."
+        ));
+    }
+    trouble.into_iter().for_each(|trouble| tell(&trouble));
+    shell.converse();
+    Ok(())
+}
+
+impl Shell {
+    /// Runs what is typed until the user leaves.
+    fn converse(&mut self) {
+        let mut typed = String::new();
+        loop {
+            self.jobs.news().iter().for_each(|news| tell(news));
+            let prompt = if typed.is_empty() { PROMPT } else { CONTINUATION };
+            let Some(terminal) = &mut self.terminal else { return };
+            let next = match terminal.line(prompt, &typed) {
+                Line::Dropped => {
+                    typed.clear();
+                    continue;
+                }
+                Line::End => self.leave(),
+                Line::Text(line) => {
+                    typed.push_str(&line);
+                    match self.take(&mut typed) {
+                        Some(next) => next,
+                        None => continue,
+                    }
+                }
+            };
+            typed.clear();
+            if next == Next::End {
+                return;
+            }
+        }
+    }
+
+    /// Executes what was typed if it is complete; `None`: there is more to come.
+    fn take(&mut self, typed: &mut String) -> Option<Next> {
+        if typed.len() > MAX_TYPED_BYTES {
+            tell(&format!(
+                "error: this is longer than {} MiB; put it into a file and SOURCE it",
+                MAX_TYPED_BYTES >> 20
+            ));
+            return Some(Next::Statement);
+        }
+        let line = command_line(typed);
+        if line.is_none() && split(typed).1.is_some() {
+            typed.push('\n');
+            return None;
+        }
+        let trouble = self.terminal.as_mut().and_then(|terminal| terminal.remember(typed.trim_end()));
+        trouble.into_iter().for_each(|trouble| tell(&trouble));
+        self.interrupt.clear();
+        let done = match line {
+            Some(command) => command.map_err(Failure::usage).and_then(|command| self.obey(command)),
+            None => self.execute(typed, None),
+        };
+        if self.interrupt.is_pressed() {
+            screen::clear_line();
+        }
+        Some(done.unwrap_or_else(|failure| {
+            tell(&failure.message);
+            Next::Statement
+        }))
+    }
+
+    /// Executes statements that are complete, one after the other, until one fails. The last one of a `file` needs no `;`.
+    fn execute(&mut self, text: &str, file: Option<&str>) -> Result<Next, Failure> {
+        let (mut parts, rest) = split(text);
+        if let Some(start) = rest {
+            parts.push(Complete { start, end: text.len(), shape: Shape::Usual });
+        }
+        for part in parts {
+            if self.interrupt.is_pressed() {
+                return Err(Failure::usage("interrupted; the statements that follow were not executed"));
+            }
+            let statement = &text[part.start..part.end];
+            let next = match command(statement) {
+                Some(command) => self.obey(command.map_err(Failure::usage)?)?,
+                None => {
+                    let reject = |error: SqlError| Failure::usage(error.render(text, file));
+                    // In its place, so that errors name that.
+                    let placed = blank(&text[..part.start]) + statement;
+                    for statement in parse_script(&placed).map_err(reject)? {
+                        self.statement(&statement, &placed, part.shape, &reject)?;
+                    }
+                    Next::Statement
+                }
+            };
+            if next == Next::End {
+                return Ok(next);
+            }
+        }
+        Ok(Next::Statement)
+    }
+
+    /// Does what the shell does itself.
+    fn obey(&mut self, command: Command) -> Result<Next, Failure> {
+        match command {
+            Command::Help => {
+                let lines = COMMANDS.iter().map(|(name, what)| format!("  {name:36} {what}\n"));
+                self.show(&lines.collect::<String>())?;
+            }
+            Command::Quit => return Ok(self.leave()),
+            Command::Clear if self.terminal.is_some() => print_as_it_is("\x1b[H\x1b[2J\x1b[3J")?,
+            Command::Clear => {}
+            Command::Source(file) => {
+                if self.sources == MAX_SOURCES {
+                    return Err(Failure::usage(format!("more than {MAX_SOURCES} files SOURCE one another")));
+                }
+                let (text, name) = read_script(Some(Path::new(&file)), None)?;
+                self.sources += 1;
+                let done = self.execute(&text, name.as_deref());
+                self.sources -= 1;
+                return done;
+            }
+            Command::Chart => {
+                self.format = (self.format != Some(Format::Chart)).then_some(Format::Chart);
+            }
+            Command::Output(None) => self.output = None,
+            Command::Output(Some(path)) => {
+                let format = format_of(Path::new(&path)).map_err(Failure::usage)?;
+                let file = File::create(&path)
+                    .map_err(|error| Failure::usage(format!("cannot write {path}: {error}")))?;
+                self.output = Some(Output { path: PathBuf::from(path), file, format, is_used: false });
+            }
+            Command::Sql(statement) => return self.execute(&statement, None),
+        }
+        Ok(Next::Statement)
+    }
+
+    /// The user leaves; if jobs would end with the shell, the second time.
+    fn leave(&mut self) -> Next {
+        let running = self.jobs.running();
+        if running == 0 || std::mem::replace(&mut self.is_warned, true) || self.terminal.is_none() {
+            return Next::End;
+        }
+        let jobs = if running == 1 { "a job runs".to_owned() } else { format!("{running} jobs run") };
+        tell(&format!("{jobs} in this shell and would end with it: see SHOW JOBS; or leave once more"));
+        Next::Statement
+    }
+
+    /// Shows a result.
+    fn show(&mut self, text: &str) -> Result<(), Failure> {
+        match &mut self.output {
+            Some(Output { path, file, format, .. }) if !format.is_some_and(Format::is_whole_file) => file
+                .write_all(text.as_bytes())
+                .map_err(|error| Failure::job(format!("cannot write {}: {error}", path.display()))),
+            _ if self.terminal.is_some() => print(text),
+            _ => print_as_it_is(text),
+        }
+    }
+
+    fn statement(
+        &mut self,
+        statement: &Spanned<Statement>,
+        text: &str,
+        shape: Shape,
+        reject: &dyn Fn(SqlError) -> Failure,
+    ) -> Result<(), Failure> {
+        self.is_warned = false;
+        let session = self.session.clone();
+        let mut session = session.borrow_mut();
+        let results = matches!(statement.node, Statement::Query(_)).then(Arc::<Results>::default);
+        let consumer = results.clone().map(|results| results as Arc<dyn RowConsumer>);
+        let wants_changes = || Settings::new(self.format_of_rows(shape), None, session.config()).changes;
+        match consumer {
+            // A cluster's processes plan the query themselves.
+            Some(consumer) if self.cluster.is_none() && !wants_changes() => {
+                session.collect_final_rows_into(consumer);
+            }
+            consumer => session.collect_into(consumer),
+        }
+        let execute = |session: &mut Session| session.execute(&statement.node).map_err(reject);
+        let result = match &statement.node {
+            Statement::Show(show) if show.kind == ShowKind::Jobs => return self.show_jobs(),
+            Statement::StopJob { id, savepoint, drain } => return self.stop_job(id, *savepoint || *drain),
+            Statement::Set(_) | Statement::Reset(_) => execute(&mut session),
+            _ => match &self.cluster {
+                Some(cluster) => cluster.with_catalog(&mut session, execute),
+                None => execute(&mut session),
+            },
+        };
+        for warning in session.take_warnings() {
+            tracing::warn!("{warning}");
+        }
+        session.take_notes().iter().for_each(|note| tell(note));
+        let source = text.get(statement.span.clone()).unwrap_or_default();
+        match (&statement.node, &mut self.inserts) {
+            (Statement::BeginStatementSet, inserts) if result.is_ok() => {
+                *inserts = Some(vec![source.to_owned()])
+            }
+            (Statement::Insert(_), Some(inserts)) if result.is_ok() => inserts.push(source.to_owned()),
+            _ => {}
+        }
+        session.collect_into(None);
+        match result? {
+            StatementResult::Ok(message) => {
+                if self.terminal.is_some() {
+                    tell(&message);
+                }
+                Ok(())
+            }
+            StatementResult::Text(text) if self.format == Some(Format::Arrow) => {
+                print_as_arrow(&["result".to_owned()], &[vec![text]])
+            }
+            StatementResult::Table { columns, rows } if self.format == Some(Format::Arrow) => {
+                print_as_arrow(&columns, &rows)
+            }
+            StatementResult::Text(text) => self.show(&format!("{text}\n")),
+            StatementResult::Table { columns, rows } => self.show(&table(&columns, &rows)),
+            StatementResult::Job(job) if job.analyzes => {
+                let pressed = self.interrupt.flag();
+                let is_over = || pressed.load(Ordering::Relaxed);
+                let text = match &self.cluster {
+                    Some(cluster) => cluster.analyze(*job, source, &session, &is_over)?,
+                    None => explain_analyze::here(*job, session.config(), self.terminal.is_none(), &is_over)?,
+                };
+                self.show(&text)
+            }
+            StatementResult::Job(job) => match (results, &statement.node) {
+                (Some(results), _) => self.query(*job, &session, source, shape, &results),
+                (None, Statement::EndStatementSet) => self.insert(*job, &session, source),
+                _ => {
+                    self.inserts = None;
+                    self.insert(*job, &session, source)
+                }
+            },
+        }
+    }
+
+    /// Runs a job that writes: here to its end, unless `table.dml-sync` is false; a cluster only takes it.
+    fn insert(&mut self, planned: PlannedJob, session: &Session, source: &str) -> Result<(), Failure> {
+        if let Some(cluster) = &self.cluster {
+            let statements = self.inserts.take().into_iter().flatten().chain([source.to_owned()]).collect();
+            let name = planned.name.clone();
+            let id = cluster.submit(planned, statements, session)?;
+            return self.show(&format!("Job has been submitted with JobID {id}: {name}\n"));
+        }
+        self.inserts = None;
+        let config = session.config();
+        let began = SystemTime::now();
+        let from = self.from.take().or(config.job().recovery_path);
+        let (name, job) = start(planned, config, from.as_deref(), false)?;
+        if config.get("table.dml-sync") == Some("false") {
+            let id = self.jobs.keep(name.clone(), job);
+            return self.show(&format!("Job {name} runs with id {id}\n"));
+        }
+        progress::follow(&job, self.terminal.is_none(), || self.interrupt.is_pressed());
+        let rows: u64 = progress::Totals::of(&job.vertices()).rows_out;
+        let result = job.wait();
+        self.jobs.ended(name.clone(), began, &result);
+        match result {
+            Ok(status) => {
+                tell(&format!(
+                    "Job {name} {}: {} rows written",
+                    told(status),
+                    crate::output::numbers::count(rows)
+                ));
+                Ok(())
+            }
+            Err(error) => Err(Failure::job(format!("job {name} failed in {error}"))),
+        }
+    }
+
+    fn rows_of_jobs(&self) -> Result<Vec<[String; 4]>, Failure> {
+        self.cluster.as_ref().map_or_else(|| Ok(self.jobs.rows()), Remote::jobs)
+    }
+
+    fn show_jobs(&mut self) -> Result<(), Failure> {
+        let rows: Vec<Vec<String>> = self.rows_of_jobs()?.into_iter().map(Vec::from).collect();
+        let columns = ["job id", "job name", "status", "start time"].map(str::to_owned);
+        self.show(&table(&columns, &rows))
+    }
+
+    fn stop_job(&mut self, id: &str, with_savepoint: bool) -> Result<(), Failure> {
+        if with_savepoint {
+            return Err(Failure::usage(
+                "STOP JOB ends a job at once; for a savepoint use `streamkeeper stop`",
+            ));
+        }
+        let beginning = job_ids::beginning(id).map_err(Failure::usage)?;
+        let jobs = self.rows_of_jobs()?.into_iter().map(|[id, name, state, _]| (id, state, name));
+        let missing =
+            || Failure::usage(format!("no job's id begins with {beginning}; SHOW JOBS; lists them"));
+        let id = job_ids::one(&beginning, jobs)?.ok_or_else(missing)?;
+        match &self.cluster {
+            Some(cluster) => {
+                cluster.cancel(&id)?;
+                tell(&format!("Job {id} is being cancelled"));
+            }
+            None => self.jobs.stop(&id),
+        }
+        Ok(())
+    }
+}
+
+/// As many lines and columns as the text has, without anything in them.
+fn blank(text: &str) -> String {
+    text.chars().map(|c| if c == '\n' { '\n' } else { ' ' }).collect()
+}

@@ -1,0 +1,170 @@
+//! A query: its rows are shown while they come, or, if it takes some back, as a table that changes in place until it is final.
+//!
+//! Invariant: what is on the screen behind a query is its result. What was drawn meanwhile is gone.
+
+use std::io::{IsTerminal, Write};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant, SystemTime};
+
+use streamkeeper_dataflow::job::JobStatus;
+use streamkeeper_node::sql::job_spec::query_name;
+use streamkeeper_node::sql::statements::Shape;
+use streamkeeper_sql::config::RESULT_MODE;
+use streamkeeper_sql::session::{PlannedJob, QueryRows, Session};
+
+use super::{Output, Shell};
+use crate::Failure;
+use crate::commands::cluster::Ended;
+use crate::commands::sql::start;
+use crate::output::results::{Format, Results, Settings, terminal};
+use crate::output::{progress, screen};
+
+/// A result that is there sooner is not drawn before it is final.
+const FIRST_LOOK: Duration = Duration::from_millis(300);
+
+/// The least time between two pictures, and how many times longer than drawing the last one.
+const PAUSE: (Duration, u32) = (Duration::from_millis(200), 10);
+
+/// Lines of the terminal that are left for what is not a row.
+const OTHER_LINES: usize = 6;
+
+impl Shell {
+    /// Runs a query whose rows go to `results`, and shows them.
+    pub(super) fn query(
+        &mut self,
+        mut planned: PlannedJob,
+        session: &Session,
+        source: &str,
+        shape: Shape,
+        results: &Arc<Results>,
+    ) -> Result<(), Failure> {
+        let Some(mut query) = planned.query.clone() else {
+            return Err(Failure::job("the query has no rows to show"));
+        };
+        let mut config = session.config().clone();
+        // Rows that were shown would come again.
+        config.set("restart-strategy.type", "none").map_err(Failure::usage)?;
+        planned.name = query_name(source);
+        let size = self.size();
+        let (format, out) = self.place_for_rows(shape)?;
+        let most_shown = (size.is_some() && self.format.is_none()).then_some(terminal::MOST_SHOWN);
+        let settings =
+            Settings { most_shown, ..Settings::new(format, size.map(|(columns, _)| columns), &config) };
+        let is_table = config.get(RESULT_MODE).is_none_or(|mode| mode.eq_ignore_ascii_case("table"));
+        if is_table && self.terminal.is_some() {
+            // The rows until now are as good a result as final ones, for who can end the query when he likes.
+            query.bounded |= query.changelog;
+        }
+        results.begin(&query, &settings, out).map_err(Failure::usage)?;
+        let is_live = query.changelog && query.bounded && !settings.changes && self.terminal.is_some();
+        let live =
+            size.filter(|_| is_live).map(|size| Live { results, query: &query, settings: &settings, size });
+        let pressed = self.interrupt.flag();
+        let is_over = || pressed.load(Ordering::Relaxed) || results.is_satisfied();
+        let began = SystemTime::now();
+        let is_quiet = live.is_some() || self.terminal.is_none();
+        let ended = std::thread::scope(|scope| {
+            let (done, is_done) = channel::<()>();
+            if let Some(live) = live {
+                scope.spawn(move || live.draw_until(&is_done));
+            }
+            let ended = match &self.cluster {
+                Some(cluster) => {
+                    cluster.select(planned, source, session, &**results, &is_over).map(|ended| match ended {
+                        Ended::Finished => JobStatus::Finished,
+                        Ended::Early => JobStatus::Canceled,
+                    })
+                }
+                None => {
+                    let from = self.from.take().or(config.job().recovery_path);
+                    start(planned, &config, from.as_deref(), false).and_then(|(name, job)| {
+                        progress::follow(&job, is_quiet, is_over);
+                        let result = job.wait();
+                        self.jobs.ended(name.clone(), began, &result);
+                        result.map_err(|error| Failure::job(format!("the query failed in {error}")))
+                    })
+                }
+            };
+            drop(done);
+            ended
+        });
+        let status = ended?;
+        results.finish().map_err(Failure::job)?;
+        if status != JobStatus::Finished && !results.is_satisfied() {
+            let message = "The query was ended; it may have had more rows".to_owned();
+            return Err(Failure { message, code: 1 });
+        }
+        Ok(())
+    }
+
+    /// Columns and lines of the terminal, if results go there.
+    fn size(&self) -> Option<(usize, usize)> {
+        if self.output.is_some() || !std::io::stdout().is_terminal() {
+            return None;
+        }
+        let (columns, lines) = terminal_size::terminal_size()?;
+        Some((usize::from(columns.0), usize::from(lines.0)))
+            .filter(|(columns, lines)| *columns > 0 && *lines > 0)
+    }
+
+    /// The form of rows: a file's name says it, unless the user does.
+    pub(super) fn format_of_rows(&self, shape: Shape) -> Format {
+        let is_read = self.terminal.is_some() || self.output.is_some() || std::io::stdout().is_terminal();
+        let usual = if is_read { Format::Table } else { Format::Changelog };
+        let of_file = self.output.as_ref().and_then(|output| self.format.or(output.format));
+        of_file.unwrap_or_else(|| match shape {
+            Shape::Vertical => Format::Vertical,
+            Shape::Usual => self.format.unwrap_or(usual),
+        })
+    }
+
+    /// Where rows go, and in which form.
+    fn place_for_rows(&mut self, shape: Shape) -> Result<(Format, Box<dyn Write + Send>), Failure> {
+        let format = self.format_of_rows(shape);
+        let Some(Output { path, file, is_used, .. }) = &mut self.output else {
+            return Ok((format, terminal::output()));
+        };
+        if std::mem::replace(is_used, true) && format.is_whole_file() {
+            return Err(Failure::usage(format!(
+                "{} has a result already, and place for no other: \\o names another file",
+                path.display()
+            )));
+        }
+        let file = file
+            .try_clone()
+            .map_err(|error| Failure::job(format!("cannot write {}: {error}", path.display())))?;
+        Ok((format, Box::new(file)))
+    }
+}
+
+/// The table of a query that runs.
+struct Live<'a> {
+    results: &'a Results,
+    query: &'a QueryRows,
+    settings: &'a Settings,
+    size: (usize, usize),
+}
+
+impl Live<'_> {
+    /// Draws the table again and again until nobody holds the other end of the channel; then it removes it.
+    fn draw_until(&self, is_done: &Receiver<()>) {
+        let began = Instant::now();
+        let mut pause = FIRST_LOOK;
+        while is_done.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            let drawing = Instant::now();
+            let room = self.size.1.saturating_sub(OTHER_LINES);
+            let Some((table, rows)) = self.results.preview(self.query, self.settings, room) else { continue };
+            let seconds = began.elapsed().as_secs();
+            let more = match rows {
+                1 => "1 row".to_owned(),
+                rows if rows > room => format!("the first {room} of {rows} rows"),
+                rows => format!("{rows} rows"),
+            };
+            screen::draw(&format!("{table}{more} after {seconds} s; Ctrl-C ends the query\n"), self.size);
+            pause = PAUSE.0.max(drawing.elapsed() * PAUSE.1);
+        }
+        screen::erase();
+    }
+}

@@ -1,0 +1,183 @@
+//! The user's terminal: lines with editing, history and completion, Ctrl-C while something runs, and what may be written there.
+
+use std::cell::RefCell;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustyline::completion::{Completer, Pair};
+use rustyline::error::ReadlineError;
+use rustyline::highlight::Highlighter;
+use rustyline::hint::Hinter;
+use rustyline::history::DefaultHistory;
+use rustyline::validate::Validator;
+use rustyline::{Behavior, CompletionType, Config, Editor, Helper};
+use streamkeeper_node::sql::completion::{Found, complete};
+use streamkeeper_sql::session::Session;
+
+use super::history::{History, MAX_ENTRIES};
+
+/// Of a directory, so many files are offered.
+const MAX_FILES: usize = 200;
+
+/// What came of a prompt.
+pub(super) enum Line {
+    Text(String),
+    /// Ctrl-C.
+    Dropped,
+    /// Ctrl-D, or the terminal has gone.
+    End,
+}
+
+/// A terminal with somebody at it.
+pub(super) struct Terminal {
+    editor: Editor<Completion, DefaultHistory>,
+    history: Option<History>,
+}
+
+impl Terminal {
+    /// The terminal of this process; names of the session are completed. Gives also why there is no history, if there is none.
+    pub(super) fn open(
+        session: Rc<RefCell<Session>>,
+        history: Option<PathBuf>,
+    ) -> Result<(Self, Option<String>), String> {
+        let unusable = |error: ReadlineError| format!("the terminal cannot be used: {error}");
+        let config = Config::builder()
+            .completion_type(CompletionType::List)
+            .max_history_size(MAX_ENTRIES)
+            .and_then(|config| config.history_ignore_dups(true))
+            .map_err(unusable)?
+            .history_ignore_space(true)
+            // Somebody may have sent the results elsewhere.
+            .behavior(if std::io::stdout().is_terminal() { Behavior::Stdio } else { Behavior::PreferTerm })
+            .build();
+        let mut editor = Editor::with_config(config).map_err(unusable)?;
+        editor.set_helper(Some(Completion { session, earlier: String::new() }));
+        let Some(path) = history else { return Ok((Self { editor, history: None }, None)) };
+        let (history, trouble) = match History::open(path) {
+            Ok((history, entries)) => {
+                for entry in entries {
+                    editor.add_history_entry(entry).map_err(unusable)?;
+                }
+                (Some(history), None)
+            }
+            Err(trouble) => (None, Some(trouble)),
+        };
+        Ok((Self { editor, history }, trouble))
+    }
+
+    /// Asks for a line that follows `earlier` ones of the same statement.
+    pub(super) fn line(&mut self, prompt: &str, earlier: &str) -> Line {
+        if let Some(completion) = self.editor.helper_mut() {
+            earlier.clone_into(&mut completion.earlier);
+        }
+        match self.editor.readline(prompt) {
+            Ok(line) => Line::Text(line),
+            Err(ReadlineError::Interrupted) => Line::Dropped,
+            Err(_) => Line::End,
+        }
+    }
+
+    /// Takes a statement into the history; gives why the file does not have it, the first time.
+    pub(super) fn remember(&mut self, statement: &str) -> Option<String> {
+        // What stands behind a blank is not kept, nor is the same again.
+        if !self.editor.add_history_entry(statement).unwrap_or(false) {
+            return None;
+        }
+        let error = self.history.as_ref()?.add(statement).err()?;
+        self.history = None;
+        Some(format!("from here on statements are not kept: {error}"))
+    }
+}
+
+/// Completes the word at the cursor.
+struct Completion {
+    session: Rc<RefCell<Session>>,
+    earlier: String,
+}
+
+impl Completer for Completion {
+    type Candidate = Pair;
+
+    fn complete(
+        &self,
+        line: &str,
+        position: usize,
+        _: &rustyline::Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<Pair>)> {
+        let text = format!("{}{line}", self.earlier);
+        let found = complete(&self.session.borrow(), &text, self.earlier.len() + position);
+        let pair = |word: String| Pair { display: word.clone(), replacement: word };
+        let (start, words) = match found {
+            Found::Words(start, words) => (start, words.into_iter().map(pair).collect()),
+            Found::File(start) => {
+                let typed = text.get(start..self.earlier.len() + position).unwrap_or_default();
+                let directory = typed.rfind('/').map_or(0, |at| at + 1);
+                (start + directory, files(&typed[..directory], &typed[directory..]))
+            }
+        };
+        // A string that began in an earlier line is not completed in this one.
+        Ok(start.checked_sub(self.earlier.len()).map_or((position, Vec::new()), |start| (start, words)))
+    }
+}
+
+/// The files of a directory whose names begin like this.
+fn files(directory: &str, prefix: &str) -> Vec<Pair> {
+    let path = if directory.is_empty() { Path::new(".") } else { Path::new(directory) };
+    let Ok(entries) = std::fs::read_dir(path) else { return Vec::new() };
+    let mut found: Vec<Pair> = entries
+        .flatten()
+        .filter_map(|entry| {
+            let name = entry.file_name().into_string().ok()?;
+            let is_hidden = name.starts_with('.') && !prefix.starts_with('.');
+            if is_hidden || !name.starts_with(prefix) || name.chars().any(char::is_control) {
+                return None;
+            }
+            let end = if entry.path().is_dir() { "/" } else { "" };
+            Some(Pair {
+                display: format!("{name}{end}"),
+                replacement: format!("{}{end}", name.replace('\'', "''")),
+            })
+        })
+        .take(MAX_FILES)
+        .collect();
+    found.sort_unstable_by(|a, b| a.display.cmp(&b.display));
+    found
+}
+
+impl Helper for Completion {}
+impl Hinter for Completion {
+    type Hint = String;
+}
+impl Highlighter for Completion {}
+impl Validator for Completion {}
+
+/// Whether Ctrl-C was pressed while no line was read: then what runs is to end, and the shell is not.
+#[derive(Clone)]
+pub(super) struct Interrupt(Arc<AtomicBool>);
+
+impl Interrupt {
+    pub(super) fn watch() -> Result<Self, String> {
+        let pressed = Arc::new(AtomicBool::new(false));
+        let handler = pressed.clone();
+        streamkeeper_node::signals::on_end(move || handler.store(true, Ordering::Relaxed))
+            .map_err(|error| format!("Ctrl-C cannot be watched: {error}"))?;
+        Ok(Self(pressed))
+    }
+
+    /// What others look at.
+    pub(super) fn flag(&self) -> Arc<AtomicBool> {
+        self.0.clone()
+    }
+
+    /// Forgets what was pressed before.
+    pub(super) fn clear(&self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_pressed(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}

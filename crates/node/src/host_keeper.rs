@@ -1,0 +1,202 @@
+//! The keeper of one of several hosts: one of an ensemble, which a new host joins by itself.
+//!
+//! Who belongs to the ensemble is in `zoo.cfg` in the keeper's directory. At first these are the hosts of the command line. When one joins
+//! later, all keepers write down the new members, and the files count.
+
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use streamkeeper_coordination::config::secret::Plain;
+use streamkeeper_files::private;
+use streamkeeper_keeper::authentication::DigestAlgorithm;
+use streamkeeper_keeper::config::{Config, Ensemble, QuorumSasl, QuorumTls, Secret, TlsSettings};
+use streamkeeper_keeper::server::Keeper;
+use streamkeeper_zk_client::client::{Client, Error as ClientError, Options};
+
+use crate::hosts::Hosts;
+use crate::roles::Error;
+use crate::znode_acls::secret;
+
+/// How often a new host asks to join, until it has.
+const JOIN_AGAIN: Duration = Duration::from_secs(2);
+
+/// A keeper, which joins the others as long as this lives.
+pub(crate) struct HostKeeper {
+    pub(crate) keeper: Keeper,
+    pub(crate) joins: Arc<()>,
+    /// Who may do everything there.
+    pub(crate) administrator: String,
+}
+
+/// A login that only this process knows and only its own keeper believes, and the keeper's key that says so.
+pub(crate) fn administrator() -> Result<(String, (String, String)), Error> {
+    let login = format!("super:{}", secret()?);
+    let digest = DigestAlgorithm::Sha1.digest_of(login.as_bytes());
+    Ok((login, ("DigestAuthenticationProvider.superDigest".to_owned(), digest)))
+}
+
+/// How the keepers of several hosts know each other.
+pub(crate) struct Guard {
+    /// What all hosts have, and strangers do not.
+    pub(crate) secret: Plain,
+    /// Keys and certificates between processes.
+    pub(crate) tls: Option<TlsSettings>,
+}
+
+impl Guard {
+    /// Lets only those in who have the secret, over TLS if there are certificates.
+    fn stand(self, ensemble: &mut Ensemble) {
+        let (user, password) =
+            ("streamkeeper".to_owned(), Secret(self.secret.derived("keepers").expose().to_owned()));
+        let users = [(user.clone(), password.clone())].into();
+        ensemble.sasl = Some(QuorumSasl { users, required: true, login: Some((user, password)) });
+        // A new host's name is in no certificate that the others know by name; that it has the secret counts.
+        let of = |settings| QuorumTls {
+            settings,
+            dials: true,
+            port_unification: false,
+            verify_servers: true,
+            verify_clients: false,
+        };
+        ensemble.tls = self.tls.map(of);
+    }
+}
+
+/// Starts the keeper of this host, whose data is in `directory`.
+pub(crate) fn start(
+    directory: &Path,
+    settings: Vec<(String, String)>,
+    hosts: &Hosts,
+    guard: Option<Guard>,
+) -> Result<HostKeeper, Error> {
+    let (servers, id) = hosts.ensemble();
+    number(directory, id)?;
+    let path = directory.join("zoo.cfg");
+    write_members(&path, &servers)?;
+    // By that it may change who belongs to the ensemble.
+    let (login, digest) = administrator()?;
+    let mut pairs = settings;
+    pairs.push(digest);
+    for (key, value) in [
+        ("reconfigEnabled", "true"),
+        // A host that is cut off is missed after some seconds: it does not say goodbye.
+        ("tickTime", "1000"),
+        ("initLimit", "30"),
+        ("syncLimit", "4"),
+    ] {
+        pairs.push((key.to_owned(), value.to_owned()));
+    }
+    let (mut config, warnings) =
+        Config::from_sources(Some(&path), pairs).map_err(|e| Error::Configuration(e.to_string()))?;
+    if let (Some(guard), Some(ensemble)) = (guard, &mut config.ensemble) {
+        guard.stand(ensemble);
+    }
+    for warning in &warnings {
+        tracing::warn!("{warning}");
+    }
+    let keeper = Keeper::from_config(&config, "").map_err(|error| Error::Failed(error.to_string()))?;
+    let joins = Arc::new(());
+    if let Some(address) = keeper.client_address() {
+        let own = format!("{};0.0.0.0:{}", servers[id - 1].1, address.port());
+        let (alive, name) = (Arc::downgrade(&joins), servers[id - 1].0.clone());
+        let address = hosts.keeper(address.port());
+        let login = login.clone();
+        std::thread::Builder::new()
+            .name("join".into())
+            .spawn(move || join(&alive, &address, &login, &name, &own))
+            .map_err(|error| Error::Failed(format!("cannot start a thread: {error}")))?;
+    }
+    Ok(HostKeeper { keeper, joins, administrator: login })
+}
+
+/// Writes the number by which the keeper knows itself. One that has another number belongs to other hosts.
+fn number(directory: &Path, id: usize) -> Result<(), Error> {
+    let path = directory.join("myid");
+    let failed = |error| Error::Failed(format!("{}: {error}", path.display()));
+    match std::fs::read_to_string(&path) {
+        Ok(text) if text.trim() == id.to_string() => Ok(()),
+        Ok(text) => Err(Error::Configuration(format!(
+            "--hosts: this host is number {id} of them, and {} says {}: give all hosts the same list, in the same order as before, and new \
+             ones at its end",
+            path.display(),
+            text.trim()
+        ))),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => private::create_dir_all(directory)
+            .and_then(|()| private::write(&path, format!("{id}\n").as_bytes()))
+            .map_err(failed),
+        Err(error) => Err(failed(error)),
+    }
+}
+
+/// Writes the members that the command line names, unless the ensemble has written down its own.
+fn write_members(path: &Path, servers: &[(String, String)]) -> Result<(), Error> {
+    const POINTER: &str = "dynamicConfigFile=";
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let text = match text.lines().find_map(|line| line.strip_prefix(POINTER)).map(Path::new) {
+        Some(dynamic) if dynamic.exists() => return Ok(()),
+        // The directory was moved, and the file with it.
+        Some(dynamic) => {
+            let beside = path.with_file_name(dynamic.file_name().unwrap_or_default());
+            text.replace(&*dynamic.to_string_lossy(), &beside.to_string_lossy())
+        }
+        None => {
+            let lines: Vec<String> = servers.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
+            format!("# Written by `streamkeeper standalone --hosts`.\n{}", lines.concat())
+        }
+    };
+    private::write(path, text.as_bytes())
+        .map_err(|error| Error::Failed(format!("{}: {error}", path.display())))
+}
+
+/// Asks until this host is a member.
+fn join(alive: &Weak<()>, keeper: &str, login: &str, name: &str, own: &str) {
+    while alive.upgrade().is_some() {
+        match is_member(keeper, login, name, own) {
+            Ok(true) => return,
+            Ok(false) => tracing::info!("{name}={own} has joined the other hosts' keepers"),
+            // There may be no quorum yet, or another change under way.
+            Err(error) => tracing::debug!(%error, "cannot join the other hosts' keepers yet"),
+        }
+        std::thread::sleep(JOIN_AGAIN);
+    }
+}
+
+/// Whether this host is a member of the ensemble; if not, it asks to be one.
+fn is_member(keeper: &str, login: &str, name: &str, own: &str) -> Result<bool, ClientError> {
+    let mut client = Client::connect_with(keeper, Options { keep_alive: false, ..Options::default() })?;
+    let (members, _) = client.get_data("/zookeeper/config", false)?;
+    let members = String::from_utf8_lossy(&members.unwrap_or_default()).into_owned();
+    let is_there = members.lines().any(|line| line.starts_with(&format!("{name}=")));
+    if !is_there {
+        client.auth("digest", login.as_bytes())?;
+        client.reconfig(Some(&format!("{name}={own}")), None, None, -1)?;
+    }
+    client.close()?;
+    Ok(is_there)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_keeper_keeps_its_number_and_the_members_that_it_has_written_down() {
+        let dir = tempfile::tempdir().unwrap();
+        number(dir.path(), 2).unwrap();
+        number(dir.path(), 2).unwrap();
+        assert!(number(dir.path(), 3).unwrap_err().to_string().contains("in the same order as before"));
+        let path = dir.path().join("zoo.cfg");
+        write_members(&path, &[("server.1".into(), "a:1:2".into())]).unwrap();
+        assert!(std::fs::read_to_string(&path).unwrap().ends_with("\nserver.1=a:1:2\n"));
+        std::fs::write(&path, "dynamicConfigFile=/old/zoo.cfg.dynamic.1\n").unwrap();
+        let dynamic = dir.path().join("zoo.cfg.dynamic.1");
+        std::fs::write(&dynamic, "").unwrap();
+        for _ in 0..2 {
+            write_members(&path, &[("server.1".into(), "b:1:2".into())]).unwrap();
+            let pointer = format!("dynamicConfigFile={}\n", dynamic.display());
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), pointer);
+        }
+        assert_ne!(secret().unwrap(), secret().unwrap());
+    }
+}

@@ -1,0 +1,171 @@
+//! The hosts of a cluster that is started with one command on each of them.
+//!
+//! All get the same list. A host's place in it is its number in the ensemble of their keepers, so there is nothing else to agree on. A host
+//! finds itself by the one address that is its own.
+
+use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
+
+use streamkeeper_dataflow::config::Config;
+
+use crate::exposure_warnings::is_for_itself;
+use crate::roles::Error;
+
+/// Ports on which the keepers talk to each other: ZooKeeper's.
+const QUORUM_PORT: u16 = 2888;
+const ELECTION_PORT: u16 = 3888;
+
+/// See the module's page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hosts {
+    names: Vec<String>,
+    /// This host's place among them.
+    own: usize,
+}
+
+impl Hosts {
+    /// The hosts by the names under which they reach each other. `own`: which of them this one is, where that cannot be told.
+    ///
+    /// # Errors
+    /// A name that is there twice, or that has no address; or not exactly one of them is this host's.
+    pub fn new(names: &[String], own: Option<&str>) -> Result<Self, Error> {
+        let names: Vec<String> =
+            names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
+        let wrong = |problem: String| Error::Configuration(format!("--hosts {}: {problem}", names.join(",")));
+        if let Some((at, name)) = names.iter().enumerate().find(|(at, name)| names[..*at].contains(name)) {
+            return Err(wrong(format!("{name} is there twice, as host {}", at + 1)));
+        }
+        if names.len() < 2 {
+            return Err(wrong(
+                "name all hosts of the cluster, this one included; without --hosts it stands alone".into(),
+            ));
+        }
+        if let Some(own) = own {
+            let place = names.iter().position(|name| name == own);
+            let own = place.ok_or_else(|| wrong(format!("--host {own} is none of them")))?;
+            return Ok(Self { names, own });
+        }
+        let mut local = Vec::new();
+        for (at, name) in names.iter().enumerate() {
+            // Another host's name may be unknown here for now; this one's must be known.
+            if addresses(name).is_ok_and(|addresses| addresses.into_iter().any(is_local)) {
+                local.push(at);
+            }
+        }
+        match local[..] {
+            [own] => Ok(Self { names, own }),
+            [] => Err(wrong(
+                "none of them is this host: name it as the others reach it, or say with --host which one it is".into(),
+            )),
+            [one, other, ..] => Err(wrong(format!(
+                "{} and {} are both this host: say with --host which one it is",
+                names[one], names[other]
+            ))),
+        }
+    }
+
+    /// This host's name.
+    pub fn own(&self) -> &str {
+        &self.names[self.own]
+    }
+
+    /// Where this host's keeper is found.
+    pub(crate) fn keeper(&self, port: u16) -> String {
+        format!("{}:{port}", bracketed(self.own()))
+    }
+
+    /// Where clients find the ensemble.
+    pub fn quorum(&self, port: u16) -> String {
+        self.names.iter().map(|name| format!("{}:{port}", bracketed(name))).collect::<Vec<_>>().join(",")
+    }
+
+    /// What this host's keeper has to know, as in `zoo.cfg`; and its number.
+    pub fn ensemble(&self) -> (Vec<(String, String)>, usize) {
+        let server = |(at, name): (usize, &String)| {
+            let address = format!("{}:{QUORUM_PORT}:{ELECTION_PORT}", bracketed(name));
+            (format!("server.{}", at + 1), address)
+        };
+        (self.names.iter().enumerate().map(server).collect(), self.own + 1)
+    }
+
+    /// Where this host listens: on all of its addresses, unless the name that it has is for itself alone.
+    pub fn bind(&self) -> String {
+        if is_for_itself(self.own()) { self.own().to_owned() } else { "0.0.0.0".to_owned() }
+    }
+
+    /// Lets the processes of this host be reached by the others, unless the configuration says how.
+    ///
+    /// # Errors
+    /// A value that a key does not take.
+    pub fn configure(&self, config: &mut Config) -> Result<(), Error> {
+        let (own, bind) = (self.own().to_owned(), self.bind());
+        for (key, value) in [
+            ("jobmanager.rpc.address", &own),
+            ("jobmanager.bind-host", &bind),
+            ("taskmanager.host", &own),
+            ("taskmanager.bind-host", &bind),
+            ("rest.bind-address", &bind),
+            ("taskmanager.resource-id", &own),
+        ] {
+            if !config.entries().contains_key(key) {
+                config.set(key, value).map_err(|error| Error::Configuration(error.to_string()))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn addresses(host: &str) -> std::io::Result<Vec<IpAddr>> {
+    Ok((host, 0).to_socket_addrs()?.map(|address| address.ip()).collect())
+}
+
+/// Only a machine's own addresses can be bound to.
+fn is_local(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_ok()
+}
+
+fn bracketed(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hosts(names: &str, own: Option<&str>) -> Result<Hosts, String> {
+        let names: Vec<String> = names.split(',').map(str::to_owned).collect();
+        Hosts::new(&names, own).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_host_finds_itself_and_its_number() {
+        // The first and the last are reserved for documentation: no machine has them.
+        let hosts = hosts("203.0.113.1,127.0.0.1,2001:db8::1", None).unwrap();
+        assert_eq!(hosts.own(), "127.0.0.1");
+        assert_eq!(hosts.quorum(2181), "203.0.113.1:2181,127.0.0.1:2181,[2001:db8::1]:2181");
+        let (servers, id) = hosts.ensemble();
+        assert_eq!(id, 2);
+        assert_eq!(servers[0], ("server.1".to_owned(), "203.0.113.1:2888:3888".to_owned()));
+        assert_eq!(servers[2], ("server.3".to_owned(), "[2001:db8::1]:2888:3888".to_owned()));
+        assert_eq!(hosts.bind(), "127.0.0.1");
+        let mut config = Config::default();
+        config.set("taskmanager.host", "elsewhere").unwrap();
+        hosts.configure(&mut config).unwrap();
+        assert_eq!(config.get("taskmanager.host"), Some("elsewhere"));
+        assert_eq!(config.get("jobmanager.rpc.address"), Some("127.0.0.1"));
+    }
+
+    #[test]
+    fn who_cannot_find_itself_says_why() {
+        for (names, own, wanted) in [
+            ("127.0.0.1,127.0.0.2", None, "127.0.0.1 and 127.0.0.2 are both this host"),
+            ("203.0.113.1,203.0.113.2", None, "none of them is this host"),
+            ("127.0.0.1", None, "name all hosts of the cluster"),
+            ("127.0.0.1,b,127.0.0.1", None, "127.0.0.1 is there twice, as host 3"),
+            ("127.0.0.1,127.0.0.2", Some("127.0.0.3"), "--host 127.0.0.3 is none of them"),
+        ] {
+            let told = hosts(names, own).unwrap_err();
+            assert!(told.contains(wanted), "{told}");
+        }
+        assert_eq!(hosts("127.0.0.1,127.0.0.2", Some("127.0.0.2")).unwrap().own(), "127.0.0.2");
+    }
+}

@@ -1,0 +1,48 @@
+//! Turns a process into a JobManager, a TaskManager or a standalone cluster.
+//!
+//! Programs use this crate through the `streamkeeper` facade, which re-exports its documented modules. The
+//! hidden ones exist for the `streamkeeper` command and are not a stable API.
+//!
+//! - [`application`]: application mode, in which a compiled program is the cluster's process
+//! - [`signals`], [`interrupt`]: termination signals, and cancelling local jobs on them
+//!
+//! With the `cluster` feature:
+//!
+//! - `roles`: starts and stops the processes; `logging`: their logs
+//! - `hosts`, `host_keeper`: a cluster of several hosts, each with a member of the ZooKeeper ensemble
+//! - `live_config`: feeds configuration documents from ZooKeeper to a job
+//! - `znode_acls`, `secret_key`, `exposure_warnings`: protect znodes and secrets, and warn about open ports
+//!
+//! With the `sql-cluster` feature, `sql` adds the SQL planner, SQL Gateway sessions and the PostgreSQL port.
+
+#[cfg(feature = "sql-cluster")]
+#[doc(hidden)]
+pub mod address_space;
+pub mod application;
+#[cfg(feature = "cluster")]
+mod exposure_warnings;
+#[cfg(feature = "cluster")]
+mod host_keeper;
+#[cfg(feature = "cluster")]
+pub mod hosts;
+pub mod interrupt;
+#[cfg(feature = "cluster")]
+pub mod live_config;
+#[cfg(feature = "cluster")]
+pub mod logging;
+#[cfg(feature = "cluster")]
+pub mod roles;
+#[cfg(feature = "cluster")]
+mod secret_key;
+pub mod signals;
+#[cfg(feature = "sql-cluster")]
+#[doc(hidden)]
+pub mod sql;
+#[cfg(feature = "sql-cluster")]
+#[doc(hidden)]
+pub mod timestamp;
+#[cfg(feature = "cluster")]
+mod znode_acls;
+
+#[cfg(feature = "cluster")]
+pub use secret_key::NO_SECRET_KEY;

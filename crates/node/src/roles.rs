@@ -1,0 +1,529 @@
+//! The processes of a cluster: JobManager, TaskManager, or both with a keeper in one. What the jobs are is told by a planner.
+
+use std::io::Write;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::time::Duration;
+
+use streamkeeper_cluster::access::Access;
+use streamkeeper_cluster::alerts::{AlertOptions, Alerts};
+use streamkeeper_cluster::config::{ClusterConfig, HA_TYPE, hosts_secret};
+use streamkeeper_cluster::logs::{LogFiles, LogPlace, Printed, RotatingFile};
+use streamkeeper_cluster::network::{NetworkEnvironment, NetworkSettings};
+use streamkeeper_cluster::rest::{
+    GatewayLimits, KeeperMetrics, RestListener, RestOptions, RestServer, RestTls, Security,
+};
+use streamkeeper_cluster::{
+    JobManager, JobManagerHandle, JobManagerOptions, Planner, TaskManager, TaskManagerOptions,
+};
+use streamkeeper_coordination::config::secret::Plain;
+use streamkeeper_dataflow::config::{Config, ZOOKEEPER_QUORUM, is_of_jvm, state_memory};
+use streamkeeper_dataflow::print;
+use streamkeeper_files::private;
+use streamkeeper_keeper::metrics::{self, prometheus};
+use streamkeeper_keeper::server::Keeper;
+
+use crate::exposure_warnings::{self, Port};
+use crate::host_keeper::{self, Guard, HostKeeper};
+use crate::hosts::Hosts;
+use crate::znode_acls::{self, Owner};
+use crate::{logging, secret_key};
+
+/// How long a TaskManager tries to reach another.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Threads for the sockets of the exchange.
+const EXCHANGE_THREADS: usize = 2;
+
+/// Where JobManagers and TaskManagers write their logs unless `env.log.dir` says otherwise: below the current directory.
+const LOG_DIRECTORY: &str = "streamkeeper-log";
+
+/// Why a process cannot be started.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Its configuration cannot be.
+    #[error("{0}")]
+    Configuration(String),
+    /// Something that it needs cannot be had.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl Error {
+    fn configuration(reason: impl std::fmt::Display) -> Self {
+        Self::Configuration(reason.to_string())
+    }
+
+    fn failed(reason: impl std::fmt::Display) -> Self {
+        Self::Failed(reason.to_string())
+    }
+}
+
+/// Makes the planner of a process with this configuration; whether it is a JobManager's.
+pub type MakePlanner<'a> = &'a dyn Fn(&Config, bool) -> Arc<dyn Planner>;
+
+/// A process of a cluster. It goes on until it is stopped.
+pub struct ClusterProcess {
+    config: Config,
+    announcement: String,
+    job_manager: Option<(JobManager, RestServer)>,
+    worker: Option<Worker>,
+    keeper: Option<HostKeeper>,
+    _logs: Logs,
+}
+
+/// Says once what is left of a JVM's configuration.
+fn tell_ignored(config: &Config) {
+    let ignored: Vec<&str> =
+        config.entries().keys().map(String::as_str).filter(|key| is_of_jvm(key)).collect();
+    if !ignored.is_empty() {
+        tracing::warn!("there is no JVM to set up: {} change nothing", ignored.join(", "));
+    }
+}
+
+impl ClusterProcess {
+    /// A JobManager with its REST API.
+    ///
+    /// # Errors
+    /// When the configuration is not complete, or a port cannot be had.
+    pub fn job_manager(config: &Config, planner: MakePlanner<'_>) -> Result<Self, Error> {
+        let logs = Logs::begin(config, "jobmanager", Path::new(LOG_DIRECTORY))?;
+        tell_ignored(config);
+        let warning = secret_key::of_process(config)?;
+        exposure_warnings::tell([logs.open_directories(config, None)]);
+        let (job_manager, rest) = start_job_manager(config, None, None, &logs, warning, planner)?;
+        let announcement = format!("jobmanager {}; REST API on {}", job_manager.handle().id(), rest.url());
+        let job_manager = Some((job_manager, rest));
+        Ok(Self {
+            config: config.clone(),
+            announcement,
+            job_manager,
+            worker: None,
+            keeper: None,
+            _logs: logs,
+        })
+    }
+
+    /// A TaskManager.
+    ///
+    /// # Errors
+    /// As [`Self::job_manager`].
+    pub fn task_manager(config: &Config, planner: MakePlanner<'_>) -> Result<Self, Error> {
+        let logs = Logs::begin(config, "taskmanager", Path::new(LOG_DIRECTORY))?;
+        tell_ignored(config);
+        let warning = secret_key::of_process(config)?;
+        let worker = start_task_manager(config, None, &logs, warning, planner)?;
+        let announcement = format!(
+            "taskmanager {}; {} slots; exchange on {}",
+            worker.task_manager.id(),
+            worker.slots,
+            worker.exchange.address()
+        );
+        Ok(Self {
+            config: config.clone(),
+            announcement,
+            job_manager: None,
+            worker: Some(worker),
+            keeper: None,
+            _logs: logs,
+        })
+    }
+
+    /// All of a cluster; with a keeper on this port, unless the configuration names a ZooKeeper. All data is in `directory`.
+    ///
+    /// # Errors
+    /// As [`Self::job_manager`].
+    pub fn standalone(
+        config: Config,
+        directory: &Path,
+        zookeeper_port: u16,
+        planner: MakePlanner<'_>,
+    ) -> Result<Self, Error> {
+        Self::begin(config, directory, zookeeper_port, None, planner)
+    }
+
+    /// The part of a cluster that runs on one of several hosts: the same as [`Self::standalone`], whose keeper is one of an ensemble.
+    /// Checkpoints are in the directory that the configuration names, which all hosts must have.
+    ///
+    /// # Errors
+    /// As [`Self::job_manager`].
+    pub fn on_hosts(
+        mut config: Config,
+        directory: &Path,
+        zookeeper_port: u16,
+        hosts: &Hosts,
+        planner: MakePlanner<'_>,
+    ) -> Result<Self, Error> {
+        hosts.configure(&mut config)?;
+        Self::begin(config, directory, zookeeper_port, Some(hosts), planner)
+    }
+
+    fn begin(
+        mut config: Config,
+        directory: &Path,
+        zookeeper_port: u16,
+        hosts: Option<&Hosts>,
+        planner: MakePlanner<'_>,
+    ) -> Result<Self, Error> {
+        let directory = std::path::absolute(directory)
+            .map_err(|e| Error::configuration(format!("--data-dir {}: {e}", directory.display())))?;
+        let logs = Logs::begin(&config, "standalone", &directory.join("log"))?;
+        tell_ignored(&config);
+        let mut zookeeper = String::new();
+        let warning;
+        let keeper = match ClusterConfig::new(config.clone()).quorum() {
+            Some(_) => {
+                warning = secret_key::of_process(&config)?;
+                None
+            }
+            None => {
+                let kept =
+                    |error| Error::configuration(format!("--data-dir {}: {error}", directory.display()));
+                private::create_dir_all(&directory).map_err(kept)?;
+                let shared = hosts_secret(&config).map_err(Error::configuration)?;
+                warning = match hosts {
+                    Some(hosts) => {
+                        let key = if shared.is_some() { None } else { secret_key::of_process(&config)? };
+                        let told = exposure_warnings::keepers(&hosts.bind(), shared.is_some())
+                            .into_iter()
+                            .chain(key);
+                        Some(told.collect::<Vec<_>>().join("\n")).filter(|told| !told.is_empty())
+                    }
+                    None => None,
+                };
+                // From now on no other process has the directory.
+                let keeper = start_keeper(&config, &directory, zookeeper_port, hosts, shared.clone())?;
+                secret_key::of_directory(&directory, shared.as_ref(), hosts.is_none())?;
+                let is_told = znode_acls::is_told(&config);
+                let logs_in = hosts.is_none() && znode_acls::log_in(&mut config, &directory)?;
+                // A cluster that has no login any more opens what it had closed by one.
+                let is_owner = logs_in || shared.is_some() || !is_told;
+                let address =
+                    keeper.keeper.client_address().ok_or_else(|| Error::failed("the keeper has no port"))?;
+                let quorum = hosts.map_or_else(|| address.to_string(), |hosts| hosts.quorum(address.port()));
+                config.set(ZOOKEEPER_QUORUM, &quorum).map_err(Error::failed)?;
+                config.set(HA_TYPE, "zookeeper").map_err(Error::failed)?;
+                config.reset_zookeeper_client();
+                if is_owner {
+                    let server =
+                        hosts.map_or_else(|| address.to_string(), |hosts| hosts.keeper(address.port()));
+                    let owner = Owner::new(&config, server, keeper.administrator.clone())?;
+                    match hosts {
+                        None => owner.take_over(&keeper.joins)?,
+                        Some(_) => owner.take_over_later(Arc::downgrade(&keeper.joins))?,
+                    }
+                }
+                zookeeper = format!("; ZooKeeper on {address}");
+                Some(keeper)
+            }
+        };
+        // Other hosts could not read checkpoints there.
+        let own_directory = hosts.is_none().then_some(&*directory);
+        let (job_manager, rest) = start_job_manager(
+            &config,
+            own_directory,
+            keeper.as_ref().map(|of| &of.keeper),
+            &logs,
+            warning,
+            planner,
+        )?;
+        let worker = start_task_manager(&config, Some(&directory), &logs, None, planner)?;
+        let announcement = format!(
+            "standalone: data in {}; REST API on {}{zookeeper}; {} slots",
+            directory.display(),
+            rest.url(),
+            worker.slots
+        );
+        let job_manager = Some((job_manager, rest));
+        Ok(Self { config, announcement, job_manager, worker: Some(worker), keeper, _logs: logs })
+    }
+
+    /// What it is and where, in a line.
+    pub fn announcement(&self) -> &str {
+        &self.announcement
+    }
+
+    /// What it runs with: what it was given, and what it has found out, such as where its keeper is.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Of a JobManager: what clients do with it.
+    pub fn handle(&self) -> Option<JobManagerHandle> {
+        self.job_manager.as_ref().map(|(job_manager, _)| job_manager.handle())
+    }
+
+    /// Of a JobManager: whom its REST API lets in.
+    pub fn security(&self) -> Option<&Security> {
+        self.job_manager.as_ref().map(|(_, rest)| rest.security())
+    }
+
+    /// Leaves the cluster.
+    ///
+    /// # Errors
+    /// When the keeper cannot put away its data.
+    pub fn stop(self) -> Result<(), Error> {
+        // The JobManager goes first: one that saw its own TaskManager leave would fail the jobs that have no restart strategy.
+        if let Some((job_manager, rest)) = self.job_manager {
+            drop(rest);
+            job_manager.stop();
+        }
+        if let Some(worker) = self.worker {
+            worker.task_manager.stop();
+        }
+        let Some(HostKeeper { keeper, joins, .. }) = self.keeper else { return Ok(()) };
+        drop(joins);
+        keeper.stop().map_err(Error::failed)
+    }
+}
+
+fn start_keeper(
+    config: &Config,
+    directory: &Path,
+    port: u16,
+    hosts: Option<&Hosts>,
+    shared: Option<Plain>,
+) -> Result<HostKeeper, Error> {
+    let data = directory.join("zookeeper");
+    let pairs = [
+        ("dataDir", data.display().to_string()),
+        ("clientPort", port.to_string()),
+        ("clientPortAddress", hosts.map_or_else(|| "127.0.0.1".into(), Hosts::bind)),
+        ("admin.enableServer", "false".into()),
+        // All processes of a cluster may be on this machine.
+        ("maxClientCnxns", "0".into()),
+        // The process needs files for more than this port.
+        ("maxCnxns", "4000".into()),
+    ];
+    let mut pairs = pairs.map(|(key, value)| (key.to_owned(), value)).to_vec();
+    if let Some(hosts) = hosts {
+        let tls = ClusterConfig::new(config.clone()).tls().map_err(Error::configuration)?;
+        return host_keeper::start(&data, pairs, hosts, shared.map(|secret| Guard { secret, tls }));
+    }
+    let (administrator, digest) = host_keeper::administrator()?;
+    pairs.push(digest);
+    let (config, warnings) =
+        streamkeeper_keeper::config::Config::from_sources(None, pairs).map_err(Error::configuration)?;
+    for warning in &warnings {
+        tracing::warn!("{warning}");
+    }
+    let keeper = Keeper::from_config(&config, "").map_err(|error| {
+        Error::failed(format!("{error}; --zookeeper-port takes another port, or high-availability.zookeeper.quorum another server"))
+    })?;
+    Ok(HostKeeper { keeper, joins: Arc::default(), administrator })
+}
+
+fn start_job_manager(
+    config: &Config,
+    data: Option<&Path>,
+    keeper: Option<&Keeper>,
+    logs: &Logs,
+    warning: Option<String>,
+    planner: MakePlanner<'_>,
+) -> Result<(JobManager, RestServer), Error> {
+    let cluster = ClusterConfig::new(config.clone());
+    let checkpoints = cluster.checkpoint_directory().or_else(|| Some(data?.join("checkpoints")));
+    let Some(checkpoints) = checkpoints else {
+        return Err(Error::configuration(
+            "set execution.checkpointing.dir (or high-availability.storageDir) to a directory that all processes of the cluster have",
+        ));
+    };
+    let checkpoints = streamkeeper_files::path::absolute(&checkpoints).map_err(|e| {
+        Error::configuration(format!("execution.checkpointing.dir {}: {e}", checkpoints.display()))
+    })?;
+    let rest_tls = cluster.rest_server_tls().map_err(Error::configuration)?;
+    let tls = rest_tls.as_ref().map(RestTls::new).transpose().map_err(Error::configuration)?;
+    let access = Access::new(cluster.access()).map_err(Error::configuration)?.map(Arc::new);
+    let rest = RestListener::bind_first(&cluster.rest_bind()).map_err(Error::failed)?;
+    let internal = cluster.tls().map_err(Error::configuration)?;
+    let rpc_host = config.get("jobmanager.bind-host").unwrap_or_default();
+    let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
+    // Of a keeper of its own the cluster sees to it itself.
+    let is_open = keeper.is_none() && matches!(zookeeper.access, streamkeeper_zookeeper::Access::Open);
+    let own = [
+        exposure_warnings::rest(rest.address(), tls.is_some(), cluster.has_rest_login()),
+        exposure_warnings::between_processes(Port::Rpc, rpc_host, internal.is_some()),
+        exposure_warnings::znodes(&zookeeper.quorum, cluster.has_rest_login() && is_open),
+    ];
+    let warning = exposure_warnings::tell(own.into_iter().chain([warning]));
+    let of_both = internal.iter().chain(&rest_tls).flat_map(|tls| [&tls.key_store, &tls.trust_store]);
+    let files = of_both.flatten().map(|store| store.location.clone());
+    let page = format!("{}:{}", cluster.rest_host(), rest.address().port());
+    let watched = AlertOptions {
+        certificates: files.collect(),
+        checkpoints: Some(checkpoints.clone()),
+        page: page.clone(),
+        tls: tls.clone(),
+    };
+    let options = JobManagerOptions {
+        bind: cluster.rpc_bind(),
+        host: cluster.rpc_host(),
+        rest_address: page,
+        heartbeat: cluster.heartbeat(),
+        tls: internal,
+        has_login: cluster.has_rest_login(),
+        stabilization: cluster.stabilization(),
+        gc_interval: cluster.gc_interval(),
+        journal: logs.0.as_ref().map(|place| cluster.journal(place.file("events.jsonl"))),
+        ..JobManagerOptions::new(
+            "jobmanager",
+            cluster.layout().map_err(Error::configuration)?,
+            zookeeper,
+            checkpoints.clone(),
+        )
+    };
+    let planner = planner(config, true);
+    let console = planner.console();
+    let job_manager = JobManager::start(options, planner).map_err(Error::failed)?;
+    let alerts = Alerts::start(job_manager.handle(), watched).map_err(Error::failed)?;
+    let (sessions, idleness) = cluster.gateway_limits();
+    let shown = RestOptions {
+        configuration: config.entries().clone(),
+        log_files: logs.files(),
+        alerts: Some(alerts),
+        tls,
+        access,
+        audit: cluster.audit_log(logs.0.as_ref().map(|place| place.file("audit.jsonl"))),
+        warning,
+        console,
+        gateway: GatewayLimits { sessions, idleness },
+        checkpoints: Some(checkpoints),
+        savepoints: config.job().savepoint_directory.or_else(|| Some(data?.join("savepoints"))),
+        keeper_metrics: keeper.map(|keeper| {
+            let core = keeper.core().clone();
+            // Of one that has stopped there is nothing to tell.
+            KeeperMetrics::new(move || core.ask(|core| prometheus(&metrics::of(core))).unwrap_or_default())
+        }),
+        ..RestOptions::default()
+    };
+    let rest = rest.serve(job_manager.handle(), shown).map_err(Error::failed)?;
+    Ok((job_manager, rest))
+}
+
+/// Where the process's log goes besides standard error; what jobs print goes there as well.
+struct Logs(Option<LogPlace>);
+
+impl Logs {
+    /// Begins to log to a file, unless the configuration says that there is none. A directory that nobody has asked for may be refused.
+    fn begin(config: &Config, kind: &str, default: &Path) -> Result<Self, Error> {
+        let cluster = ClusterConfig::new(config.clone());
+        logging::set_json(cluster.log_json());
+        let said = cluster.log_directory();
+        let directory = match &said {
+            Some(None) => return Ok(Self(None)),
+            Some(Some(directory)) => directory.as_path(),
+            None => default,
+        };
+        let (max_bytes, kept) = cluster.log_size();
+        let begun = LogPlace::take(directory, kind).and_then(|place| {
+            let out = Mutex::new(RotatingFile::open(&place.file("out"), max_bytes, kept)?);
+            logging::to_file(RotatingFile::open(&place.file("log"), max_bytes, kept)?);
+            let printed = Mutex::new(Printed::new(place.clone()));
+            print::copy_to(move |job, lines| {
+                // What cannot be kept is on standard output.
+                let _ = out.lock().unwrap_or_else(PoisonError::into_inner).append(lines);
+                if !job.is_empty() {
+                    let _ = printed.lock().unwrap_or_else(PoisonError::into_inner).append(job, lines);
+                }
+            });
+            Ok(place)
+        });
+        match begun {
+            Ok(place) => Ok(Self(Some(place))),
+            Err(error) if said.is_none() => {
+                tracing::warn!(
+                    "there is no log file: {}: {error}; env.log.dir names another directory",
+                    directory.display()
+                );
+                Ok(Self(None))
+            }
+            Err(error) => Err(Error::configuration(format!("env.log.dir {}: {error}", directory.display()))),
+        }
+    }
+
+    /// What is to be said of the process's directories: that of its logs, the one of checkpoints if it is here, and `data`.
+    fn open_directories(&self, config: &Config, data: Option<&Path>) -> Option<String> {
+        let logs = self.0.as_ref().map(|place| place.file("log"));
+        let checkpoints = ClusterConfig::new(config.clone()).checkpoint_directory();
+        let checkpoints = checkpoints.filter(|path| !streamkeeper_files::path::is_remote(path));
+        let all = [logs.as_deref().and_then(Path::parent), checkpoints.as_deref(), data];
+        exposure_warnings::directories(&all.into_iter().flatten().collect::<Vec<_>>())
+    }
+
+    fn files(&self) -> Option<LogFiles> {
+        self.0.as_ref().map(LogPlace::files)
+    }
+}
+
+/// A TaskManager, and what it needs.
+struct Worker {
+    task_manager: TaskManager,
+    slots: usize,
+    exchange: Arc<NetworkEnvironment>,
+    _runtime: tokio::runtime::Runtime,
+}
+
+fn start_task_manager(
+    config: &Config,
+    data: Option<&Path>,
+    logs: &Logs,
+    warning: Option<String>,
+    planner: MakePlanner<'_>,
+) -> Result<Worker, Error> {
+    state_memory(config, data.map(Path::to_owned)).configure();
+    let cluster = ClusterConfig::new(config.clone());
+    let (bind_host, port, host) = cluster.exchange();
+    let tls = cluster.tls().map_err(Error::configuration)?;
+    let own = [
+        exposure_warnings::between_processes(Port::Exchange, &bind_host, tls.is_some()),
+        logs.open_directories(config, data),
+    ];
+    let warning = exposure_warnings::tell(own.into_iter().chain([warning]));
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(EXCHANGE_THREADS)
+        .thread_name("exchange")
+        .enable_all()
+        .build()
+        .map_err(|e| Error::failed(format!("the exchange cannot start: {e}")))?;
+    let settings =
+        NetworkSettings { bind_host, port, host, connect_timeout: CONNECT_TIMEOUT, tls: tls.clone() };
+    let exchange = Arc::new(runtime.block_on(NetworkEnvironment::start(&settings)).map_err(Error::failed)?);
+    let layout = cluster.layout().map_err(Error::configuration)?;
+    let zookeeper = cluster.zookeeper().map_err(Error::configuration)?;
+    let name = cluster.resource_id().unwrap_or_else(|| "taskmanager".into());
+    let slots = cluster.slots();
+    let options = TaskManagerOptions {
+        slots,
+        heartbeat: cluster.heartbeat(),
+        tls,
+        data_plane_grace: cluster.data_plane_grace(),
+        network: Some((exchange.clone(), exchange.address().to_owned())),
+        log_files: logs.files(),
+        warning,
+        ..TaskManagerOptions::new(name, layout, zookeeper)
+    };
+    let task_manager = TaskManager::start(options, planner(config, false)).map_err(Error::failed)?;
+    task_manager.serve_tables(&exchange);
+    Ok(Worker { task_manager, slots, exchange, _runtime: runtime })
+}
+
+/// Says something when the process is told to stop.
+///
+/// # Errors
+/// When the system does not allow that.
+pub fn on_signal() -> Result<mpsc::Receiver<()>, Error> {
+    let (stop, stopped) = mpsc::channel();
+    crate::signals::on_end(move || {
+        // It is being stopped already.
+        let _ = stop.send(());
+    })
+    .map_err(|error| Error::failed(format!("cannot wait for signals: {error}")))?;
+    Ok(stopped)
+}
+
+/// Says a line on standard output. Whoever has closed that does not want to know.
+pub fn say(line: &str) {
+    let mut out = std::io::stdout();
+    let _ = writeln!(out, "{line}");
+    let _ = out.flush();
+}

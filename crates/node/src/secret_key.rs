@@ -1,0 +1,103 @@
+//! The key by which a process seals passwords in SQL, where its environment has none: those who read ZooKeeper's files or a savepoint find
+//! ciphertext.
+//!
+//! A `standalone` makes one and keeps it beside its data, so that a directory that is moved can be opened. Hosts with a common secret have one that
+//! follows from it. The first key of the file seals, and all of them open: so a key can be changed.
+
+use std::path::Path;
+
+use streamkeeper_cluster::config::{HOSTS_SECRET, hosts_secret};
+use streamkeeper_coordination::config::secret::{KEY_FILE_ENV, Key, Plain, Sharing, is_in_environment};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_files::private;
+
+use crate::roles::Error;
+use crate::znode_acls::secret;
+
+/// What a process says that has no key.
+pub const NO_SECRET_KEY: &str = "There is no key for passwords in SQL";
+
+/// The file with the keys, in the data directory.
+const FILE: &str = "secret-key";
+
+/// The key of a process that has a directory of its own. `is_alone`: it is the whole cluster; otherwise other hosts take over what it has sealed,
+/// and without a common secret it seals nothing.
+pub(crate) fn of_directory(directory: &Path, shared: Option<&Plain>, is_alone: bool) -> Result<(), Error> {
+    let path = directory.join(FILE);
+    let wrong = |reason: &dyn std::fmt::Display| {
+        Error::Configuration(format!("the key for passwords in SQL, {}: {reason}", path.display()))
+    };
+    let read = || match std::fs::read_to_string(&path) {
+        Ok(keys) => Ok(Some(keys)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(wrong(&error)),
+    };
+    let keys = match (read()?, shared.map(derived)) {
+        (known, Some(key)) => {
+            let known = known.unwrap_or_default();
+            let is_first = known.split_whitespace().next() == Some(key.expose());
+            let keys = if is_first { known } else { format!("{}\n{known}", key.expose()) };
+            if !is_first {
+                private::write(&path, keys.as_bytes()).map_err(|error| wrong(&error))?;
+            }
+            keys
+        }
+        (Some(known), None) => known,
+        (None, None) if is_in_environment() || !is_alone => return Ok(()),
+        (None, None) => {
+            let key = format!("{}{}\n", secret()?, secret()?);
+            private::write_new(&path, key.as_bytes()).map_err(|error| wrong(&error))?;
+            read()?.unwrap_or(key)
+        }
+    };
+    let sharing = match (shared, is_alone) {
+        (Some(_), _) => Sharing::Shared,
+        (None, true) => Sharing::Alone,
+        (None, false) => Sharing::Unknown,
+    };
+    Key::give(keys, sharing).map_err(|error| wrong(&error))
+}
+
+/// The key of one of several processes, which must all have the same; or what is to be said if it has none.
+pub(crate) fn of_process(config: &Config) -> Result<Option<String>, Error> {
+    let wrong = |error: &dyn std::fmt::Display| Error::Configuration(error.to_string());
+    if let Some(shared) = hosts_secret(config).map_err(|error| wrong(&error))? {
+        let key = derived(&shared).expose().to_owned();
+        Key::give(key, Sharing::Shared).map_err(|error| wrong(&error))?;
+        return Ok(None);
+    }
+    Ok((!is_in_environment()).then(|| {
+        format!(
+            "{NO_SECRET_KEY}: they lie in ZooKeeper and in savepoints as they were written. Set {KEY_FILE_ENV} to a file \
+             with a key, the same for all JobManagers and TaskManagers, or {HOSTS_SECRET} (docs/cluster.md, Passwords in SQL)."
+        )
+    }))
+}
+
+fn derived(shared: &Plain) -> Plain {
+    shared.derived("key for passwords in SQL")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_made_once_and_a_new_secret_comes_before_it() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let read = || std::fs::read_to_string(directory.path().join(FILE)).expect("there");
+        of_directory(directory.path(), None, false).expect("none");
+        assert!(!directory.path().join(FILE).exists(), "other hosts would not have it");
+        of_directory(directory.path(), None, true).expect("made");
+        let first = read();
+        of_directory(directory.path(), None, true).expect("there");
+        assert_eq!((read(), first.trim().len()), (first.clone(), 64));
+        for _ in 0..2 {
+            of_directory(directory.path(), Some(&Plain::new("a secret of all hosts")), false).expect("added");
+            assert!(read().ends_with(&format!("\n{first}")) && read().lines().count() == 2, "{}", read());
+        }
+        std::fs::write(directory.path().join(FILE), "broken").expect("written");
+        let told = of_directory(directory.path(), None, true).expect_err("it is no key").to_string();
+        assert!(told.contains("secret-key") && !told.contains("broken"), "{told}");
+    }
+}

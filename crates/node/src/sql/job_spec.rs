@@ -1,0 +1,125 @@
+//! Builds the specs that are submitted for planned SQL jobs: INSERTs, queries and materialized tables.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde_json::{Value, json};
+use streamkeeper_cluster::QUERY;
+use streamkeeper_cluster::config::is_own;
+use streamkeeper_cluster::tables::{Marker, Order, Wish};
+use streamkeeper_coordination::catalog::ObjectName;
+use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_files::settings::is_setting;
+use streamkeeper_sql::session::{self, PlannedJob, TableJob};
+
+/// The key of a spec's details that says what relative paths are relative to.
+pub(super) const DIRECTORY: &str = "directory";
+
+/// After so long without its client the cluster cancels a query.
+const CLIENT_TIMEOUT: &str = "client.heartbeat.timeout";
+
+/// The longest name that a query's job gets from its text, in characters.
+const MAX_NAME: usize = 80;
+
+/// What of a session's configuration is its jobs'.
+fn job_configuration(config: &Config) -> BTreeMap<String, String> {
+    let mut configuration: BTreeMap<String, String> = config.entries().clone();
+    // Each process logs in by itself, to ZooKeeper and to S3.
+    configuration.retain(|key, _| !is_of_zookeeper_client(key) && !is_setting(key) && !is_own(key));
+    // The cluster looks into specs for what jobs begin with, by the names of today.
+    for setting in config.settings().filter(|setting| setting.name.starts_with("execution.state-recovery.")) {
+        for older in setting.older {
+            if let Some(value) = configuration.remove(*older) {
+                configuration.entry(setting.name.to_owned()).or_insert(value);
+            }
+        }
+    }
+    configuration
+}
+
+/// What is submitted for a job: the tables that it needs, the statements that lead to it, and the configuration.
+pub fn insert(job: PlannedJob, statements: Vec<String>, config: &Config, directory: &Path) -> JobSpec {
+    JobSpec {
+        name: job.name,
+        kind: JobKind::Sql,
+        statements: job
+            .definitions
+            .into_iter()
+            .chain(job.statement.map_or(statements, |insert| vec![insert]))
+            .collect(),
+        configuration: job_configuration(config),
+        details: json!({ DIRECTORY: directory }),
+        ..JobSpec::default()
+    }
+}
+
+/// What is submitted for a SELECT with this text. It begins once, since another attempt would give its rows again: there is nothing to restore, and
+/// no checkpoint to take.
+pub fn query(job: PlannedJob, text: &str, config: &Config, directory: &Path) -> JobSpec {
+    let mut spec = insert(job, vec![text.to_owned()], config, directory);
+    spec.name = config.get("pipeline.name").map_or_else(|| query_name(text), str::to_owned);
+    spec.details[QUERY] = Value::Bool(true);
+    let timeout = config.get(CLIENT_TIMEOUT).unwrap_or_default();
+    let fixed = [
+        ("execution.checkpointing.interval", "0 ms"),
+        ("restart-strategy.type", "none"),
+        // As this client keeps it, whatever the cluster's processes are configured with.
+        (CLIENT_TIMEOUT, timeout),
+    ];
+    for (key, value) in fixed {
+        spec.configuration.insert(key.to_owned(), value.to_owned());
+    }
+    spec
+}
+
+/// Marks a query among other jobs.
+pub fn query_name(text: &str) -> String {
+    let text = hidden(text);
+    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    match words.char_indices().nth(MAX_NAME) {
+        Some((end, _)) => format!("query: {}…", &words[..end]),
+        None => format!("query: {words}"),
+    }
+}
+
+/// The job of a table, as a statement has it.
+pub fn table((database, name): &ObjectName, job: &TableJob) -> JobSpec {
+    let mut spec = JobSpec {
+        name: job.name.clone(),
+        kind: JobKind::Sql,
+        statements: job.statements.clone(),
+        configuration: job_configuration(&job.config),
+        details: json!({ DIRECTORY: job.directory }),
+        ..JobSpec::default()
+    };
+    spec.configuration.extend(job.settings.clone());
+    Marker { table: TableName { database: database.clone(), name: name.clone() }, is_suspended: false }
+        .mark(&mut spec);
+    spec
+}
+
+/// What the cluster is told.
+pub(super) fn order(name: &ObjectName, job: &TableJob) -> Order {
+    let wish = match job.wish {
+        session::Wish::Create => Wish::Create,
+        session::Wish::Refresh => Wish::Refresh,
+        session::Wish::Suspend => Wish::Suspend,
+        session::Wish::Resume => Wish::Resume,
+    };
+    Order { wish, spec: table(name, job), settings: job.settings.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_querys_job_is_named_after_it() {
+        assert_eq!(query_name("SELECT  a,\n  b FROM t"), "query: SELECT a, b FROM t");
+        let long = query_name(&"é".repeat(100));
+        assert_eq!((long.chars().count(), long.ends_with("é…")), (88, true));
+    }
+}

@@ -1,0 +1,29 @@
+//! SQL inside a cluster's processes. The `cluster` crate knows no SQL; this module implements its traits.
+//!
+//! - [`SqlPlanner`]: plans a job's graph from its spec, identically in every process; [`job_spec`]: builds specs
+//! - [`catalog`]: loads the cluster's catalog into a session, and computes the session's changes
+//! - `scripts`: plans scripts for the web UI
+//! - `session`, `gateway_rows`: SQL Gateway sessions and their results
+//! - [`postgres`]: serves the PostgreSQL protocol from a JobManager
+//! - [`scan`], [`statements`], [`completion`]: tokens, statements and completions of partially typed SQL,
+//!   for the gateway and the shell
+
+pub mod catalog;
+pub mod completion;
+mod gateway_rows;
+pub mod job_spec;
+mod planner;
+pub mod postgres;
+pub mod scan;
+mod scripts;
+mod session;
+pub mod statements;
+
+use serde_json::Value;
+use streamkeeper_dataflow::config::Config;
+
+pub use self::planner::SqlPlanner;
+
+/// Runs the checks of `streamkeeper doctor` on the configured cluster, and returns the findings as JSON.
+/// The web UI shows them. The checks act as a client of the cluster, so the command line supplies them.
+pub type Doctor = fn(Config) -> Result<Value, String>;

@@ -1,0 +1,212 @@
+//! From a job's spec to its graph: the statements of the spec in a session of their own.
+//!
+//! Invariant: the graph depends on the spec alone, so that every process of the cluster has the same.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use streamkeeper_cluster::config::is_own;
+use streamkeeper_cluster::console::Console;
+use streamkeeper_cluster::journal::JobNotes;
+use streamkeeper_cluster::tables::Marker;
+use streamkeeper_cluster::{PlanError, Planned, Planner, QUERY};
+use streamkeeper_coordination::catalog::{Catalog, ObjectName};
+use streamkeeper_coordination::jobs::{JobKind, JobSpec};
+use streamkeeper_dataflow::config::secret::hidden;
+use streamkeeper_dataflow::config::{Config, is_of_zookeeper_client};
+use streamkeeper_dataflow::job::Reconfigurer;
+use streamkeeper_dataflow::results::Results;
+use streamkeeper_files::settings::is_setting;
+use streamkeeper_sql::error::ErrorKind;
+use streamkeeper_sql::parser::parse_script;
+use streamkeeper_sql::planning::{bounded, reserve_stack};
+use streamkeeper_sql::session::{
+    Definition, ExternalChanges, Materializing, PlannedJob, Session, StatementResult,
+};
+
+use super::Doctor;
+use super::job_spec::DIRECTORY;
+use super::scripts::Scripts;
+use crate::live_config::LiveConfig;
+
+/// Plans SQL jobs.
+pub struct SqlPlanner {
+    /// The configuration of this process: what a job does not say, the JobManager that takes it in does.
+    defaults: Config,
+    /// Whether the jobs' configuration documents are read here.
+    leads: bool,
+    doctor: Doctor,
+    /// The tables and views that were found valid last.
+    valid: Mutex<BTreeMap<ObjectName, Valid>>,
+}
+
+/// A table or view that is valid.
+struct Valid {
+    definition: Definition,
+    /// As long as these are what they were.
+    uses: Vec<(ObjectName, Definition)>,
+}
+
+impl Valid {
+    fn is_still(&self, definition: &Definition, all: &BTreeMap<ObjectName, Definition>) -> bool {
+        self.definition == *definition && self.uses.iter().all(|(name, used)| all.get(name) == Some(used))
+    }
+}
+
+impl SqlPlanner {
+    /// For a JobManager.
+    pub fn of_job_manager(defaults: Config, doctor: Doctor) -> Self {
+        Self::new(defaults, true, doctor)
+    }
+
+    /// For a TaskManager: the configuration documents come with the orders.
+    pub fn of_task_manager(defaults: Config, doctor: Doctor) -> Self {
+        Self::new(defaults, false, doctor)
+    }
+
+    fn new(defaults: Config, leads: bool, doctor: Doctor) -> Self {
+        if crate::address_space::is_address_space_limited() {
+            reserve_stack();
+        }
+        Self { defaults, leads, doctor, valid: Mutex::default() }
+    }
+
+    /// All of a job's text is within one limit.
+    pub(super) fn session(spec: &JobSpec) -> Result<(Session, PlannedJob), PlanError> {
+        // `bounded` reports a thread that cannot be started as a configuration error. That is transient.
+        let planned = bounded(|| Self::session_here(spec)).map_err(|error| PlanError {
+            may_pass: error.kind == ErrorKind::Configuration,
+            reason: error.message,
+        })?;
+        Ok(planned?)
+    }
+
+    fn session_here(spec: &JobSpec) -> Result<(Session, PlannedJob), String> {
+        if spec.kind != JobKind::Sql {
+            return Err(
+                "it is a compiled program: start the program itself as the cluster's processes".into()
+            );
+        }
+        let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
+        for (key, value) in &spec.configuration {
+            config.set(key, value)?;
+        }
+        if spec.parallelism > 0 {
+            config.set("parallelism.default", &spec.parallelism.to_string())?;
+        }
+        let mut session = Session::new(config);
+        session.set_external_changes(ExternalChanges::Refused);
+        if let Some(directory) = spec.details.get(DIRECTORY).and_then(|directory| directory.as_str()) {
+            session.set_base_directory(PathBuf::from(directory));
+        }
+        if spec.details.get(QUERY).is_some_and(|query| query == true) {
+            session.keep_results(Results::default());
+        }
+        let table = Marker::of(spec);
+        if table.is_some() {
+            session.set_materializing(Materializing::Planned);
+        }
+        let mut job = None;
+        for text in &spec.statements {
+            for statement in parse_script(text).map_err(|error| error.render(text, None))? {
+                match session.execute(&statement.node).map_err(|error| error.render(text, None))? {
+                    StatementResult::Job(planned) if job.is_none() => job = Some(*planned),
+                    StatementResult::Job(_) => return Err("its statements are more than one job".into()),
+                    StatementResult::Ok(_) | StatementResult::Table { .. } | StatementResult::Text(_) => {}
+                }
+            }
+        }
+        let mut job = job.ok_or("its statements are no job: there is no INSERT")?;
+        job.graph.is_suspended = table.is_some_and(|table| table.is_suspended);
+        Ok((session, job))
+    }
+}
+
+impl Planner for SqlPlanner {
+    fn resolve(&self, mut spec: JobSpec) -> JobSpec {
+        let of_process = |key: &str| is_of_zookeeper_client(key) || is_setting(key) || is_own(key);
+        for (key, value) in self.defaults.entries().iter().filter(|(key, _)| !of_process(key)) {
+            spec.configuration.entry(key.clone()).or_insert_with(|| value.clone());
+        }
+        spec
+    }
+
+    fn plan(&self, spec: &JobSpec) -> Result<Planned, PlanError> {
+        let (session, job) = Self::session(spec)?;
+        let (settings, _) = session.config().job_of(&job.graph);
+        let name = if spec.name.is_empty() { job.name } else { spec.name.clone() };
+        let config = if self.leads && !job.config_documents.is_empty() {
+            let live = LiveConfig::open(&self.defaults, &name, &job.config_documents);
+            live.and_then(|live| live.snapshot())?
+        } else {
+            Arc::default()
+        };
+        Ok(Planned { name, graph: job.graph, settings, config })
+    }
+
+    fn check_catalog(&self, catalog: &Catalog, complete: bool) -> BTreeMap<ObjectName, String> {
+        let mut session = Session::new(self.defaults.clone());
+        for (name, content) in catalog.databases() {
+            session.define_database(name, super::catalog::database(&content.value));
+        }
+        let definitions = catalog.objects().map(|(database, name, object)| {
+            ((database.to_owned(), name.to_owned()), super::catalog::definition(database, &object.value))
+        });
+        let definitions: BTreeMap<ObjectName, Definition> = definitions.collect();
+        session.declare(definitions.iter().map(|(name, definition)| (name.clone(), definition)));
+        let lock = || self.valid.lock().unwrap_or_else(PoisonError::into_inner);
+        // Whoever checks at the same time checks all.
+        let mut valid = std::mem::take(&mut *lock());
+        valid
+            .retain(|name, known| definitions.get(name).is_some_and(|now| known.is_still(now, &definitions)));
+        let mut wrong = BTreeMap::new();
+        for (name, definition) in &definitions {
+            if valid.contains_key(name) {
+                continue;
+            }
+            match session.examine(name, true) {
+                Ok(uses) => {
+                    let of = |name: ObjectName| Some((name.clone(), definitions.get(&name)?.clone()));
+                    let uses = uses.into_iter().filter_map(of).collect();
+                    valid.insert(name.clone(), Valid { definition: definition.clone(), uses });
+                }
+                Err(error) if complete || session.examine(name, false).is_err() => {
+                    let message = error.told(&definition.statement);
+                    wrong.insert(name.clone(), hidden(&message).into_owned());
+                }
+                // A view whose tables may come.
+                Err(_) => {}
+            }
+        }
+        *lock() = valid;
+        wrong
+    }
+
+    fn console(&self) -> Option<Arc<dyn Console>> {
+        Some(Arc::new(Scripts::new(self.defaults.clone(), self.doctor)))
+    }
+
+    fn follow(
+        &self,
+        spec: &JobSpec,
+        reconfigurer: Reconfigurer,
+        notes: JobNotes,
+    ) -> Option<Box<dyn Send + Sync>> {
+        let (_, job) = Self::session(spec).ok()?;
+        if job.config_documents.is_empty() {
+            return None;
+        }
+        let name = if spec.name.is_empty() { &job.name } else { &spec.name };
+        // As this process does, with its own login: the job's configuration is anybody's.
+        let live = LiveConfig::open(&self.defaults, name, &job.config_documents);
+        match live.and_then(|live| live.follow_and_tell(reconfigurer, move |d, o| notes.configuration(d, o)))
+        {
+            Ok(following) => Some(Box::new(following)),
+            Err(error) => {
+                tracing::error!(job = name, "the job's configuration documents are not followed: {error}");
+                None
+            }
+        }
+    }
+}

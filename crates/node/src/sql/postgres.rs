@@ -1,0 +1,361 @@
+//! A JobManager behind PostgreSQL's protocol: its users, its catalog and its jobs. Any JobManager does all of it, whether it leads or not.
+//!
+//! Invariant: who may only see reads materialized tables and the catalog, and nothing with the cluster's rights: no files, no topics, no passwords.
+
+use std::net::{SocketAddr, TcpListener};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use streamkeeper_cluster::access::Role;
+use streamkeeper_cluster::access::audit::Entry;
+use streamkeeper_cluster::config::ClusterConfig;
+use streamkeeper_cluster::console::{Outcome, Settings};
+use streamkeeper_cluster::journal::{Kind, Note};
+use streamkeeper_cluster::rest::Security;
+use streamkeeper_cluster::{JobId, JobManagerHandle};
+use streamkeeper_coordination::catalog::{Catalog, Change};
+use streamkeeper_coordination::jobs::JobState;
+use streamkeeper_dataflow::config::{Config, state_memory};
+use streamkeeper_dataflow::job::{JobHandle, launch};
+use streamkeeper_dataflow::queryable::TableName;
+use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_postgres::{
+    CertificateDer, Cluster, Done, Engine, Error, Limits, Login, Server, ServerConfig, Tables, Verifier,
+    of_message, of_sql,
+};
+use streamkeeper_sql::parser::{ShowKind, Statement, parse_statement};
+use streamkeeper_sql::planning::bounded;
+use streamkeeper_sql::session::{PlannedJob, Session};
+
+use super::catalog;
+use super::scripts::beginning;
+use super::session::ClientSession;
+use crate::live_config::LiveConfig;
+use crate::roles;
+use crate::timestamp::time;
+
+/// Between two looks at a job that is waited for.
+const LOOK: Duration = Duration::from_millis(20);
+
+/// Opens the port, if the configuration names one.
+pub fn serve(
+    config: &Config,
+    handle: JobManagerHandle,
+    security: &Security,
+) -> Result<Option<Server>, roles::Error> {
+    let cluster = ClusterConfig::new(config.clone());
+    let Some((host, port)) = cluster.postgres_bind() else { return Ok(None) };
+    let failed = |reason| {
+        roles::Error::Failed(format!("sql.postgres.port: {host}:{port} cannot be listened at: {reason}"))
+    };
+    let listener = TcpListener::bind((host.trim_matches(['[', ']']), port)).map_err(failed)?;
+    let address = listener.local_addr().map_err(failed)?;
+    match (address.ip().is_loopback(), &security.access, &security.tls) {
+        (false, None, _) => {
+            return Err(roles::Error::Configuration(format!(
+                "sql.postgres.bind-address is {host}, and nobody has to log in: set security.rest.users, or leave it at 127.0.0.1"
+            )));
+        }
+        (false, _, None) => tracing::warn!(
+            "PostgreSQL's protocol is spoken on {address} without TLS: whoever is on the way can read rows and change statements"
+        ),
+        _ => {}
+    }
+    if !StateMemory::is_configured() {
+        state_memory(config, None).configure();
+    }
+    let (connections, queries) = cluster.postgres_limits();
+    let shared =
+        Shared { handle, security: security.clone(), config: config.clone(), shown: Mutex::default() };
+    Server::start(listener, Arc::new(Served(Arc::new(shared))), Limits { connections, queries })
+        .map(Some)
+        .map_err(failed)
+}
+
+struct Shared {
+    handle: JobManagerHandle,
+    security: Security,
+    config: Config,
+    /// The tables of the catalog that was asked for last.
+    shown: Mutex<Option<(Arc<Catalog>, Arc<Tables>)>>,
+}
+
+fn failed(reason: impl ToString) -> Error {
+    of_message("58000", &streamkeeper_dataflow::config::secret::hidden(&reason.to_string()))
+}
+
+impl Shared {
+    fn tables(&self) -> Result<Arc<Tables>, Error> {
+        let catalog = self.handle.catalog().map_err(failed)?;
+        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, tables)) = shown.as_ref().filter(|(known, _)| Arc::ptr_eq(known, &catalog)) {
+            return Ok(tables.clone());
+        }
+        let read = || {
+            let mut session = Session::new(self.config.clone());
+            catalog::load_from(&catalog, &mut session);
+            Tables::of(&session)
+        };
+        let tables = Arc::new(bounded(read).map_err(|refused| of_sql(&refused))?);
+        *shown = Some((catalog, tables.clone()));
+        Ok(tables)
+    }
+
+    /// `status`: what the REST API would have answered.
+    fn audit(&self, user: &str, role: Option<Role>, from: SocketAddr, what: &str, status: u16) {
+        let Some(audit) = &self.security.audit else { return };
+        let entry = Entry {
+            time_ms: chrono::Utc::now().timestamp_millis(),
+            user: user.to_owned(),
+            role: role.map_or("", Role::name),
+            from: from.to_string(),
+            forwarded_for: String::new(),
+            agent: String::new(),
+            method: "POSTGRES".to_owned(),
+            path: what.to_owned(),
+            status,
+        };
+        audit.write(&entry, matches!(status, 401 | 403));
+    }
+}
+
+struct Served(Arc<Shared>);
+
+impl Cluster for Served {
+    fn tls(&self) -> Option<Arc<ServerConfig>> {
+        self.0.security.tls.as_ref().map(|tls| tls.server())
+    }
+
+    fn login(&self, user: &str, certificate: Option<&CertificateDer<'_>>) -> Login {
+        let Some(access) = &self.0.security.access else { return Login::Trusted(user.to_owned()) };
+        certificate.and_then(|certificate| access.holder(certificate)).map(Login::Trusted).unwrap_or_else(
+            || {
+                let (rounds, salt, keys) = access.password(user).for_scram();
+                Login::Password(Verifier { rounds, salt, keys })
+            },
+        )
+    }
+
+    fn refused(&self, user: &str, from: SocketAddr) {
+        self.0.audit(user, None, from, "login", 401);
+    }
+
+    fn open(&self, user: &str, from: SocketAddr) -> Result<Box<dyn Engine>, Error> {
+        let (config, directory) = beginning(&self.0.config).map_err(failed)?;
+        let session = ClientSession::new(config, &Settings::new(), directory).map_err(failed)?;
+        Ok(Box::new(Client { shared: self.0.clone(), user: user.to_owned(), from, session }))
+    }
+}
+
+struct Client {
+    shared: Arc<Shared>,
+    user: String,
+    from: SocketAddr,
+    session: ClientSession,
+}
+
+/// Whether a statement tells nothing but names and types, and changes nothing but where names are looked for.
+fn only_looks(statement: &Statement) -> bool {
+    use ShowKind::{
+        Catalogs, Columns, CurrentCatalog, CurrentDatabase, Databases, Functions, Jobs, MaterializedTables,
+        Tables, Views,
+    };
+    match statement {
+        Statement::Show(show) => matches!(
+            show.kind,
+            Catalogs
+                | CurrentCatalog
+                | Databases
+                | CurrentDatabase
+                | Tables
+                | MaterializedTables
+                | Views
+                | Functions
+                | Jobs
+                | Columns
+        ),
+        other => matches!(other, Statement::Use(_) | Statement::Describe { .. } | Statement::Explain { .. }),
+    }
+}
+
+impl Client {
+    /// What he may do now; his session is told.
+    fn role(&mut self) -> Result<Role, Error> {
+        let role = self
+            .shared
+            .security
+            .access
+            .as_ref()
+            .map_or(Some(Role::Administer), |access| access.role(&self.user));
+        let role = role.ok_or_else(|| Error {
+            code: "28000",
+            message: format!("role \"{}\" does not exist", self.user),
+        })?;
+        self.session.session().confine(role < Role::Operate);
+        Ok(role)
+    }
+
+    /// Does something to the cluster, and writes down who has.
+    fn change<T>(
+        &mut self,
+        what: &str,
+        job: Option<JobId>,
+        work: impl FnOnce(&JobManagerHandle) -> streamkeeper_cluster::Result<T>,
+    ) -> Result<(), Error> {
+        let (role, done) = (self.role()?, work(&self.shared.handle));
+        self.shared.audit(&self.user, Some(role), self.from, what, if done.is_ok() { 200 } else { 400 });
+        done.map_err(failed)?;
+        let note = Note::new(Kind::Request)
+            .actor(format!("{} at {}", self.user, self.from.ip()))
+            .subject(what)
+            .reason("by PostgreSQL's protocol");
+        self.shared.handle.journal().record(note.job(job.map(|job| job.to_string()).unwrap_or_default()));
+        Ok(())
+    }
+
+    fn change_catalog(&mut self, changes: &[Change]) -> Result<(), Error> {
+        if changes.is_empty() {
+            Ok(())
+        } else {
+            self.change("catalog change", None, |handle| handle.change_catalog(changes))
+        }
+    }
+
+    /// Waits for the end of a job.
+    fn wait(&self, job: JobId, check: &dyn Fn() -> Result<(), Error>) -> Result<(JobState, String), Error> {
+        loop {
+            if let Some(view) =
+                self.shared.handle.job(job).map_err(failed)?.filter(|view| view.state.is_terminal())
+            {
+                return Ok((view.state, view.error.unwrap_or_default()));
+            }
+            check().map_err(|error| Error {
+                message: format!("{}; job {job} goes on", error.message),
+                ..error
+            })?;
+            std::thread::sleep(LOOK);
+        }
+    }
+
+    fn carry_out(
+        &mut self,
+        outcome: Outcome,
+        changes: &[Change],
+        check: &dyn Fn() -> Result<(), Error>,
+    ) -> Result<Done, Error> {
+        let (mut done, refused) =
+            (Done::default(), |message: &str| Err(Error { code: "0A000", message: message.to_owned() }));
+        match outcome {
+            Outcome::Done => self.change_catalog(changes)?,
+            Outcome::Table(names, rows) => done.table = Some((names, rows)),
+            Outcome::Text(text) => {
+                done.table = Some((
+                    vec!["result".to_owned()],
+                    text.lines().map(|line| vec![Some(line.to_owned())]).collect(),
+                ))
+            }
+            Outcome::Jobs => {
+                let jobs = self.shared.handle.view().map_err(failed)?.jobs.into_iter();
+                let rows = jobs.map(|job| {
+                    [job.id, job.name, job.state.to_string(), time(job.started_ms as i64)].map(Some).to_vec()
+                });
+                done.table = Some((
+                    ["job id", "job name", "status", "start time"].map(str::to_owned).to_vec(),
+                    rows.collect(),
+                ));
+            }
+            Outcome::Job { spec, is_awaited } => {
+                let job = JobId::random();
+                self.change("submit", Some(job), |handle| handle.submit(job, spec))?;
+                // A job that is refused leaves no table, and a table that is refused no job.
+                if let Err(error) = self.change_catalog(changes) {
+                    return self.change("cancel", Some(job), |handle| handle.cancel(job)).and(Err(error));
+                }
+                match is_awaited.then(|| self.wait(job, check)).transpose()? {
+                    None => done.notes.push(format!("job {job} has been submitted")),
+                    Some((JobState::Finished, _)) => {}
+                    Some((state, reason)) => {
+                        return Err(failed(format!("job {job} has ended as {state}: {reason}")));
+                    }
+                }
+            }
+            Outcome::Cancel(job) => {
+                let job = job.parse().map_err(failed)?;
+                self.change("cancel", Some(job), |handle| handle.cancel(job))?;
+                self.wait(job, check)?;
+            }
+            Outcome::Stop { .. } => {
+                return refused("STOP JOB … WITH SAVEPOINT is not supported here: use `streamkeeper stop`");
+            }
+            Outcome::Query { .. } => {
+                return refused(
+                    "changes are not sent by this protocol: follow a table with `streamkeeper sql -m`",
+                );
+            }
+        }
+        Ok(done)
+    }
+}
+
+impl Engine for Client {
+    fn tables(&mut self) -> Result<Arc<Tables>, Error> {
+        self.role()?;
+        self.shared.tables()
+    }
+
+    fn session(&mut self) -> &mut Session {
+        self.session.session()
+    }
+
+    fn with_tables(&mut self, work: &mut dyn FnMut(&mut Session)) -> Result<(), Error> {
+        self.role()?;
+        catalog::load_from(
+            &streamkeeper_cluster::open_catalog(&*self.shared.handle.catalog().map_err(failed)?),
+            self.session.session(),
+        );
+        work(self.session.session());
+        self.session.session().forget_definitions();
+        Ok(())
+    }
+
+    fn start(&mut self, job: PlannedJob) -> Result<JobHandle, Error> {
+        let mut settings = self.session.session().config().job();
+        (settings.checkpoint_interval, settings.checkpoint_directory, settings.recovery_path) =
+            (None, None, None);
+        settings.restart = streamkeeper_dataflow::restart::RestartStrategy::None;
+        let documents = Some(&job.config_documents).filter(|documents| !documents.is_empty());
+        let read = |documents| {
+            LiveConfig::open(&self.shared.config, &job.name, documents).and_then(|live| live.snapshot())
+        };
+        let config = documents.map(read).transpose().map_err(failed)?.unwrap_or_default();
+        launch(job.graph, "query", &settings, None, config).map_err(failed)
+    }
+
+    fn execute(&mut self, text: &str, check: &dyn Fn() -> Result<(), Error>) -> Result<Done, Error> {
+        let (role, catalog, session) =
+            (self.role()?, self.shared.handle.catalog().map_err(failed)?, &mut self.session);
+        let plan = || {
+            let statement = parse_statement(text)?.node;
+            (role >= Role::Operate || only_looks(&statement))
+                .then(|| session.run(&statement, text, &Settings::new(), &catalog))
+                .transpose()
+        };
+        let Some((outcome, changes)) =
+            bounded(plan).and_then(|planned| planned).map_err(|refused| of_sql(&refused))?
+        else {
+            self.shared.audit(&self.user, Some(role), self.from, "statement", 403);
+            return Err(Error {
+                code: "42501",
+                message: format!("permission denied: {} may see, and this needs the role operate", self.user),
+            });
+        };
+        let notes = self.session.take_notes();
+        self.carry_out(outcome, &changes, check)
+            .map(|done| Done { notes: [notes, done.notes].concat(), ..done })
+    }
+
+    fn size(&self, table: &TableName) -> Option<(u64, u64)> {
+        let heads = self.shared.handle.heads(table).ok()?;
+        Some((heads.iter().map(|head| head.rows).sum(), heads.iter().map(|head| head.bytes).sum()))
+    }
+}

@@ -1,0 +1,119 @@
+//! A text as a shell must understand it while it is typed: words, quoted texts and comments, of which the last may be open.
+//!
+//! Invariant: the lexical rules are those of the SQL parser, so that a `;` ends a statement here exactly where it does there.
+
+/// What a piece of a text is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// Letters, digits, `_` and `$`.
+    Word,
+    /// Text between two of these quotes.
+    Quoted(char),
+    /// A line comment or a block comment.
+    Comment,
+    /// The `;` that ends a statement.
+    Semicolon,
+    /// `\G`, which ends a statement whose rows are shown one column a line.
+    Vertical,
+    /// Any other character that is no white space.
+    Other,
+}
+
+/// A piece of a text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Piece<'a> {
+    /// The token's kind.
+    pub kind: Kind,
+    /// Where it begins, in bytes.
+    pub start: usize,
+    /// With its quotes, if it has any.
+    pub text: &'a str,
+    /// Whether the closing quote, or the end of the comment, is missing.
+    pub is_open: bool,
+}
+
+impl Piece<'_> {
+    /// The byte offset after its last character.
+    pub fn end(&self) -> usize {
+        self.start + self.text.len()
+    }
+
+    /// Whether it is this word, in any case.
+    pub fn is(&self, word: &str) -> bool {
+        self.kind == Kind::Word && self.text.eq_ignore_ascii_case(word)
+    }
+}
+
+/// The pieces of a text, in order.
+pub fn pieces(text: &str) -> impl Iterator<Item = Piece<'_>> {
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        at += text[at..].len() - text[at..].trim_start().len();
+        let rest = &text[at..];
+        let (kind, length, is_open) = first(rest)?;
+        let piece = Piece { kind, start: at, text: &rest[..length], is_open };
+        at += length;
+        Some(piece)
+    })
+}
+
+/// The piece at the beginning of a text: its kind, its length, and whether it is open.
+fn first(text: &str) -> Option<(Kind, usize, bool)> {
+    let until = |kind, from: usize, end: &str| match text[from..].find(end) {
+        Some(found) => (kind, from + found + end.len(), false),
+        None => (kind, text.len(), true),
+    };
+    let character = text.chars().next()?;
+    Some(match character {
+        ';' => (Kind::Semicolon, 1, false),
+        '\'' | '"' | '`' => {
+            let (length, is_open) = quoted(text, character);
+            (Kind::Quoted(character), length, is_open)
+        }
+        '-' if text.starts_with("--") => {
+            // The end of the line closes it, and so does the end of the text.
+            (Kind::Comment, text.find('\n').unwrap_or(text.len()), false)
+        }
+        '/' if text.starts_with("/*") => until(Kind::Comment, 2, "*/"),
+        '\\' if text.starts_with("\\G") => (Kind::Vertical, 2, false),
+        character if is_word(character) => {
+            let length = text.find(|c| !is_word(c)).unwrap_or(text.len());
+            (Kind::Word, length, false)
+        }
+        character => (Kind::Other, character.len_utf8(), false),
+    })
+}
+
+fn is_word(character: char) -> bool {
+    character.is_alphanumeric() || matches!(character, '_' | '$')
+}
+
+/// The length of a quoted text, in which a quote is written twice, and whether it is open.
+fn quoted(text: &str, quote: char) -> (usize, bool) {
+    let mut at = 1;
+    while let Some(found) = text[at..].find(quote) {
+        at += found + 1;
+        if !text[at..].starts_with(quote) {
+            return (at, false);
+        }
+        at += 1;
+    }
+    (text.len(), true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_and_comments_are_one_piece_each() {
+        let text = "a_1 'it''s;' `b``;` -- x;\n/* ; */ 1.5;\\G 'open";
+        let found: Vec<_> = pieces(text).map(|piece| (piece.text, piece.is_open)).collect();
+        let closed = ["a_1", "'it''s;'", "`b``;`", "-- x;", "/* ; */", "1", ".", "5", ";", "\\G"];
+        let expected: Vec<_> =
+            closed.map(|text| (text, false)).into_iter().chain([("'open", true)]).collect();
+        assert_eq!(found, expected);
+        assert!(pieces("/* open").all(|piece| piece.is_open) && pieces(" \n").next().is_none());
+        assert_eq!(pieces("é—'ü'").map(|piece| piece.end()).collect::<Vec<_>>(), [2, 5, 9]);
+    }
+}

@@ -1,0 +1,335 @@
+//! Scripts that a JobManager plans for clients that cannot, such as the web page: as `run` and `sql -m` do it for theirs.
+//!
+//! Invariant: a script changes nothing of the process that plans it. What would, is refused.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arrow::array::{AsArray, RecordBatch};
+use arrow::datatypes::Int8Type;
+use serde_json::{Value, json};
+use streamkeeper_cluster::console::{self, Column, Console, Row, Script, ScriptError, Settings, Step};
+use streamkeeper_cluster::shown_script;
+use streamkeeper_connectors::connector::{Described, describe};
+use streamkeeper_connectors::declared::{Declared, Kind};
+use streamkeeper_connectors::schema::Field;
+use streamkeeper_coordination::catalog::Catalog;
+use streamkeeper_coordination::jobs::JobSpec;
+use streamkeeper_dataflow::batch::Batch;
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::config::secret::is_secret;
+use streamkeeper_dataflow::results::Results;
+use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_CATALOG, DEFAULT_DATABASE};
+use streamkeeper_sql::config::time_zone;
+use streamkeeper_sql::error::SqlError;
+use streamkeeper_sql::expr::shown;
+use streamkeeper_sql::parser::{Spanned, Statement, parse_script};
+use streamkeeper_sql::session::{ExternalChanges, PlannedJob, Session, StatementResult};
+use streamkeeper_sql::zone::Zone;
+
+use super::planner::SqlPlanner;
+use super::session::{ClientSession, NO_ANALYSIS, forbidden, is_of_process};
+use super::{Doctor, catalog, job_spec};
+
+/// Queries whose columns are remembered.
+const MAX_QUERIES: usize = 16;
+
+/// Plans scripts in this process.
+#[derive(Debug)]
+pub(super) struct Scripts {
+    /// The configuration of this process.
+    config: Config,
+    doctor: Doctor,
+    queries: Mutex<VecDeque<(String, Arc<Shown>)>>,
+}
+
+/// How the rows of a query are shown.
+#[derive(Debug)]
+struct Shown {
+    columns: Vec<Field>,
+    zone: Zone,
+}
+
+impl Console for Scripts {
+    fn plan(&self, script: &str, catalog: &Catalog) -> Result<Script, ScriptError> {
+        let refuse = |error: SqlError| refusal(&error, script);
+        let other = |message: String| ScriptError { message, place: None };
+        let (config, directory) = beginning(&self.config).map_err(other)?;
+        let mut session = Session::new(config);
+        session.set_base_directory(directory.clone());
+        session.set_external_changes(ExternalChanges::Refused);
+        let loaded = catalog::load_from(catalog, &mut session);
+        let (mut planned, mut inserts) = (Script::default(), Vec::new());
+        let statements = parse_script(script).map_err(refuse)?;
+        if statements.is_empty() {
+            return Err(other("the script has no statement: there is nothing to run".into()));
+        }
+        for statement in &statements {
+            let resets = matches!(statement.node, Statement::Reset(_));
+            let resets = resets
+                .then_some("There is nothing to RESET: each script begins with the cluster's configuration");
+            if let Some(message) = resets.or(forbidden(&statement.node)) {
+                let place = [statement.line, statement.column, statement.line, statement.column + 1];
+                return Err(ScriptError { message: message.into(), place: Some(place) });
+            }
+            // The rows of a SELECT are for who asks, and those of an INSERT for its table.
+            session.keep_results(Results::default());
+            let result = session.execute(&statement.node).map_err(refuse)?;
+            planned.notes.extend(session.take_warnings());
+            planned.notes.extend(session.take_notes());
+            let source = script.get(statement.span.clone()).unwrap_or_default().to_owned();
+            match result {
+                StatementResult::Job(job) if job.analyzes => {
+                    return Err(other(NO_ANALYSIS.into()));
+                }
+                StatementResult::Job(job) => {
+                    inserts.push(source);
+                    let statements = std::mem::take(&mut inserts);
+                    let step = self.step(*job, statements, session.config(), &directory, &mut planned.notes);
+                    planned.steps.push(step);
+                }
+                StatementResult::Table { columns, rows } => planned.steps.push(Step::Table { columns, rows }),
+                StatementResult::Text(text) => planned.steps.push(Step::Text { text }),
+                StatementResult::Ok(_) if is_of_set(statement) => inserts.push(source),
+                StatementResult::Ok(_) => {}
+            }
+        }
+        planned.changes = loaded.changes_in(&session);
+        Ok(planned)
+    }
+
+    fn session(&self, settings: &Settings) -> Result<Box<dyn console::Session>, String> {
+        let (config, directory) = beginning(&self.config)?;
+        Ok(Box::new(ClientSession::new(config, settings, directory)?))
+    }
+
+    fn rows(
+        &self,
+        job: &str,
+        spec: &dyn Fn() -> Result<JobSpec, String>,
+        batches: &[Vec<u8>],
+    ) -> Result<Vec<Row>, String> {
+        let shown = self.shown(job, spec)?;
+        let mut rows = Vec::new();
+        for batch in batches {
+            let batch = <RecordBatch as Batch>::decode(batch).map_err(|error| error.to_string())?;
+            shown.rows(&batch, &mut rows);
+        }
+        Ok(rows)
+    }
+
+    fn script_of(&self, spec: &JobSpec, configuration: &BTreeMap<String, String>) -> String {
+        let own = spec.configuration.iter().filter(|(key, value)| configuration.get(*key) != Some(*value));
+        // With what it began is over.
+        let own = own.filter(|(key, _)| !key.starts_with("execution.state-recovery."));
+        let quote = |text: &str| text.replace('\'', "''");
+        let mut script = String::new();
+        for (key, value) in own {
+            script.push_str(&format!("SET '{}' = '{}';\n", quote(key), quote(value)));
+        }
+        let mut session = Session::new(streamkeeper_sql::config::new());
+        for statement in &spec.statements {
+            let shown = definition(&mut session, statement).unwrap_or_else(|| statement.clone());
+            script.push_str(shown.trim_end().trim_end_matches(';'));
+            script.push_str(";\n");
+        }
+        shown_script(&script)
+    }
+
+    fn doctor(&self) -> Result<Value, String> {
+        (self.doctor)(self.config.clone())
+    }
+
+    fn connectors(&self) -> Value {
+        let (connectors, formats) = describe();
+        json!({
+            "connectors": connectors.iter().map(described).collect::<Vec<_>>(),
+            "formats": formats.iter().map(described).collect::<Vec<_>>(),
+        })
+    }
+}
+
+/// What scripts and sessions begin with: the cluster's configuration, and the directory of this process. What is nobody else's each process has
+/// by itself.
+pub(super) fn beginning(process: &Config) -> Result<(Config, std::path::PathBuf), String> {
+    let directory =
+        std::env::current_dir().map_err(|e| format!("the current directory cannot be had: {e}"))?;
+    let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
+    for (key, value) in process.entries().iter().filter(|(key, _)| !is_of_process(key) && !is_secret(key)) {
+        config.set(key, value)?;
+    }
+    Ok((config, directory))
+}
+
+impl Scripts {
+    pub(super) fn new(config: Config, doctor: Doctor) -> Self {
+        Self { config, doctor, queries: Mutex::default() }
+    }
+
+    fn step(
+        &self,
+        mut job: PlannedJob,
+        statements: Vec<String>,
+        config: &Config,
+        directory: &std::path::Path,
+        notes: &mut Vec<String>,
+    ) -> Step {
+        let Some(rows) = job.query.take() else {
+            notes.extend(job.earlier_output());
+            return Step::Job { spec: job_spec::insert(job, statements, config, directory) };
+        };
+        let column =
+            |field: &Field| Column { name: field.name.clone(), data_type: field.data_type.to_string() };
+        let spec = job_spec::query(job, &statements.concat(), config, directory);
+        Step::Query {
+            spec,
+            columns: rows.columns.iter().map(column).collect(),
+            changes: rows.changelog,
+            limit: rows.limit,
+        }
+    }
+
+    /// Whoever submitted a query may ask any leader for its rows: what is not known here is planned again.
+    fn shown(&self, job: &str, spec: &dyn Fn() -> Result<JobSpec, String>) -> Result<Arc<Shown>, String> {
+        let known = || self.queries.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, shown)) = known().iter().find(|(id, _)| id == job) {
+            return Ok(shown.clone());
+        }
+        let (session, planned) = SqlPlanner::session(&spec()?)?;
+        let query = planned.query.ok_or("its rows are not kept")?;
+        let shown = Arc::new(Shown { columns: query.columns, zone: time_zone(session.config()) });
+        let mut queries = known();
+        queries.push_back((job.to_owned(), shown.clone()));
+        if queries.len() > MAX_QUERIES {
+            queries.pop_front();
+        }
+        Ok(shown)
+    }
+}
+
+impl Shown {
+    /// Behind the columns a changelog has the row kind.
+    fn rows(&self, batch: &RecordBatch, rows: &mut Vec<Row>) {
+        let kinds =
+            batch.columns().get(self.columns.len()).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
+        for row in 0..batch.num_rows() {
+            let kind = ["+I", "-U", "+U", "-D"].get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
+            let cells = batch.columns().iter().zip(&self.columns);
+            let cells = cells.map(|(array, field)| shown(array, &field.data_type, row, self.zone));
+            rows.push(std::iter::once(kind.map(|kind| (*kind).to_owned())).chain(cells).collect());
+        }
+    }
+}
+
+/// A table or view of a job as people write it. It is the script's own: the cluster may have another one of its name by now. `None`: the statement
+/// makes none.
+fn definition(session: &mut Session, text: &str) -> Option<String> {
+    let statement = parse_script(text).ok()?.pop()?.node;
+    let name = match &statement {
+        Statement::CreateTable(create) => &create.name.0,
+        Statement::CreateView(create) => &create.name,
+        Statement::Use(_) => {
+            session.execute(&statement).ok()?;
+            return None;
+        }
+        _ => return None,
+    };
+    session.execute(&statement).ok()?;
+    let (path, object) = session.catalog().resolve(name).ok()?;
+    let is_short = path.catalog == DEFAULT_CATALOG && path.database == DEFAULT_DATABASE;
+    Some(match &*object {
+        CatalogObject::Table(table) if is_short => {
+            table.declaration(&path.object).replacen("CREATE TABLE", "CREATE TEMPORARY TABLE", 1)
+        }
+        object if is_short => {
+            let place = format!("`{DEFAULT_CATALOG}`.`{DEFAULT_DATABASE}`.");
+            object.show_create(&path, true).replacen(&place, "", 1)
+        }
+        object => object.show_create(&path, true),
+    })
+}
+
+/// Whether a statement leads to the job that a later one ends.
+fn is_of_set(statement: &Spanned<Statement>) -> bool {
+    matches!(statement.node, Statement::BeginStatementSet | Statement::Insert(_))
+}
+
+fn refusal(error: &SqlError, script: &str) -> ScriptError {
+    let place = error.location.as_ref().map(|location| {
+        let end = location.span.end;
+        [location.line, location.column, end.line, end.column]
+    });
+    ScriptError { message: error.render(script, None), place }
+}
+
+fn described(known: &Described) -> Value {
+    let option = |Declared { name, kind, default, help }: &Declared| {
+        let values: &[&str] = match kind {
+            Kind::OneOf(values) => values,
+            Kind::Boolean => &["true", "false"],
+            Kind::Text | Kind::Secret | Kind::Ignored | Kind::Needless => &[],
+        };
+        json!({ "name": name, "default": default, "help": help, "values": values, "is_secret": *kind == Kind::Secret })
+    };
+    let options = known.options.iter().map(|known| option(known)).collect::<Vec<_>>();
+    json!({ "name": known.name, "can": known.can, "options": options })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn plan(script: &str) -> Result<Script, ScriptError> {
+        Scripts::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null)).plan(script, &Catalog::default())
+    }
+
+    #[test]
+    fn each_statement_comes_to_a_step() {
+        let script = "CREATE TABLE g (n INT) WITH ('connector' = 'datagen', 'number-of-rows' = '3');
+             CREATE TEMPORARY TABLE s (n INT) WITH ('connector' = 'blackhole');
+             SHOW TABLES; EXPLAIN SELECT n FROM g; INSERT INTO s SELECT n FROM g; SELECT n, 1.5 AS d FROM g LIMIT 2";
+        let planned = plan(script).expect("it is planned");
+        let [Step::Table { rows, .. }, Step::Text { text }, Step::Job { spec }, query] = &planned.steps[..]
+        else {
+            panic!("{planned:?}")
+        };
+        assert_eq!((rows.len(), text.is_empty(), spec.name.is_empty()), (2, false, false));
+        let Step::Query { columns, limit, spec, .. } = query else { panic!("{query:?}") };
+        assert_eq!((columns[1].name.as_str(), columns[1].data_type.as_str()), ("d", "DECIMAL(2, 1)"));
+        assert_eq!((*limit, spec.details["query"].as_bool()), (Some(2), Some(true)));
+        assert_eq!(planned.changes.len(), 1, "the table that is not temporary");
+    }
+
+    #[test]
+    fn a_job_is_shown_as_a_script_that_can_be_planned_again() {
+        let script = "SET 'pipeline.name' = 'n'; SET 'parallelism.default' = '2';
+            CREATE TABLE g (n INT, t STRING) WITH ('connector' = 'datagen'); CREATE VIEW v AS SELECT n FROM g;
+            CREATE TABLE s (n INT) WITH ('connector' = 'blackhole'); INSERT INTO s SELECT n FROM v";
+        let planned = plan(script).expect("it is planned");
+        let [Step::Job { spec }] = &planned.steps[..] else { panic!("{planned:?}") };
+        let cluster = BTreeMap::from([("parallelism.default".to_owned(), "2".to_owned())]);
+        let shown =
+            Scripts::new(streamkeeper_sql::config::new(), |_| Ok(Value::Null)).script_of(spec, &cluster);
+        assert!(shown.starts_with("SET 'pipeline.name' = 'n';\nCREATE TEMPORARY TABLE `g` (\n"), "{shown}");
+        assert!(
+            shown.contains("`t` STRING")
+                && shown.contains("VIEW `v` (")
+                && shown.ends_with("INSERT INTO s SELECT n FROM v;\n"),
+            "{shown}"
+        );
+        let again =
+            plan(&format!("{script};\n{shown}")).expect("it is planned beside tables of the same names");
+        assert_eq!(again.steps.len(), 2);
+    }
+
+    #[test]
+    fn what_is_wrong_is_said_with_its_place() {
+        let error = plan("SHOW TABLES;\nSELECT x FROM nowhere").expect_err("there is no such table");
+        assert_eq!(error.place.map(|[line, column, ..]| (line, column)), Some((2, 15)), "{error}");
+        for script in
+            ["SET 's3.secret-key' = 'x'", "RESET", "COMPILE PLAN 'f' FOR INSERT INTO a SELECT 1", " -- "]
+        {
+            assert!(plan(script).is_err(), "{script}");
+        }
+    }
+}

@@ -1,0 +1,378 @@
+//! A session that a JobManager keeps for a client: its statements are planned one by one, as those of a script are.
+//!
+//! Invariants: it changes nothing of the process that keeps it. Between statements it has none of the cluster's tables, and of its own no more than
+//! [`MAX_KEPT_BYTES`].
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use streamkeeper_cluster::config::is_of_processes;
+use streamkeeper_cluster::console::{self, Outcome, Settings, StatementError};
+use streamkeeper_coordination::catalog::{Catalog, Change};
+use streamkeeper_dataflow::config::Config;
+use streamkeeper_dataflow::config::secret::shown;
+use streamkeeper_dataflow::results::Results;
+use streamkeeper_sql::config::time_zone;
+use streamkeeper_sql::error::{ErrorKind, SqlError};
+use streamkeeper_sql::parser::{DropKind, ShowKind, Statement, parse_script};
+use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_sql::zone::Zone;
+
+use super::completion::{Found, complete};
+use super::gateway_rows::GatewayRows;
+use super::{catalog, job_spec};
+
+/// Of the statements whose effect a session keeps: settings, temporary tables, functions, an open statement set.
+const MAX_KEPT_BYTES: usize = 1 << 20;
+
+/// Why EXPLAIN ANALYZE is not planned by a JobManager.
+pub(super) const NO_ANALYSIS: &str = "EXPLAIN ANALYZE is for `streamkeeper sql -m`. Here, run the query: its job's page shows the rows, time and state of each operator";
+
+/// Whether each process has a key by its own configuration, and setting it would change it for all that the process does.
+pub(super) fn is_of_process(key: &str) -> bool {
+    streamkeeper_files::settings::is_setting(key)
+        || streamkeeper_dataflow::config::is_of_zookeeper_client(key)
+}
+
+/// Why a statement is not for a process that others use as well.
+pub(super) fn forbidden(statement: &Statement) -> Option<&'static str> {
+    match statement {
+        Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) if is_of_process(key) => Some(
+            "The cluster's processes log in by their own configuration: this key has no place in a script",
+        ),
+        Statement::CompilePlan { .. } => {
+            Some("COMPILE PLAN writes a file: use `streamkeeper sql`, where you can read it")
+        }
+        Statement::Execute(inner) => forbidden(inner),
+        _ => None,
+    }
+}
+
+/// What a client has set and made.
+pub(super) struct ClientSession {
+    session: Session,
+    directory: PathBuf,
+    /// Those of an open statement set.
+    inserts: Vec<String>,
+    /// Bytes of the statement that has made each of its own things, by their names.
+    kept: BTreeMap<String, usize>,
+    /// What the last statement has to tell a person.
+    notes: Vec<String>,
+}
+
+impl ClientSession {
+    /// One that begins with `config` and these settings; relative paths are relative to `directory`.
+    pub(super) fn new(mut config: Config, settings: &Settings, directory: PathBuf) -> Result<Self, String> {
+        let is_of_cluster =
+            |key: &str| is_of_process(key) || is_of_processes(key) || key.starts_with("high-availability");
+        if settings.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_KEPT_BYTES {
+            return Err(too_much());
+        }
+        for (key, value) in settings.iter().filter(|(key, _)| !is_of_cluster(key)) {
+            config.set(key, value)?;
+        }
+        let mut session = Session::new(config);
+        session.set_base_directory(directory.clone());
+        Ok(Self { session, directory, inserts: Vec::new(), kept: BTreeMap::new(), notes: Vec::new() })
+    }
+
+    pub(super) fn session(&mut self) -> &mut Session {
+        &mut self.session
+    }
+
+    pub(super) fn take_notes(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.notes)
+    }
+
+    /// The name of what a statement makes or removes of the session's own.
+    fn own_name(&self, statement: &Statement) -> Option<String> {
+        let catalog = self.session.catalog();
+        // What is in other catalogs, or needs them, no cluster keeps.
+        let has_others = catalog.catalogs().len() > 1;
+        let name = match statement {
+            Statement::CreateCatalog { name, .. } => return Some(format!("catalog {}", name.value)),
+            Statement::Drop(drop) if drop.kind == DropKind::Catalog => {
+                return Some(format!("catalog {}", drop.name.to_string().replace('`', "")));
+            }
+            // Each adds to what is there.
+            Statement::AlterCatalog { .. } => return Some(statement.to_string()),
+            Statement::CreateDatabase { name, .. } if has_others => name,
+            Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) => return Some(format!("'{key}")),
+            Statement::AddJar(jar) | Statement::RemoveJar(jar) => return Some(format!("jar {jar}")),
+            Statement::CreateTable(create) if create.temporary || has_others => &create.name.0,
+            Statement::CreateView(create) if create.temporary || has_others => &create.name,
+            Statement::CreateFunction(create) => &create.name,
+            Statement::CreateModel(create) => &create.name,
+            Statement::Drop(drop) => &drop.name,
+            _ => return None,
+        };
+        Some(catalog.current().object(name.to_string().replace('`', "")).to_string())
+    }
+
+    /// Goes back to what the session began with, key by key: all at once would set the process's way to S3 as well.
+    fn reset(&mut self, keys: Vec<String>) -> Result<(), SqlError> {
+        keys.into_iter().try_for_each(|key| self.session.execute(&Statement::Reset(Some(key))).map(drop))
+    }
+
+    /// Plans a statement, whose text is `source`, with the cluster's tables. Gives what it changes of them as well.
+    pub(super) fn run(
+        &mut self,
+        statement: &Statement,
+        source: &str,
+        settings: &Settings,
+        catalog: &Catalog,
+    ) -> Result<(Outcome, Vec<Change>), SqlError> {
+        let of_settings = settings.keys().find_map(|key| forbidden(&Statement::Reset(Some(key.clone()))));
+        if let Some(message) = forbidden(statement).or(of_settings) {
+            return Err(SqlError::new(ErrorKind::Unsupported, message));
+        }
+        let (name, removes) = (
+            self.own_name(statement),
+            matches!(statement, Statement::Drop(_) | Statement::Reset(_) | Statement::RemoveJar(_)),
+        );
+        let adds = name.is_some() && !removes
+            || !self.inserts.is_empty() && matches!(statement, Statement::Insert(_));
+        let kept = self.kept.values().copied().chain(self.inserts.iter().map(String::len)).sum::<usize>();
+        if adds && kept + source.len() > MAX_KEPT_BYTES {
+            return Err(SqlError::new(ErrorKind::Configuration, too_much()));
+        }
+        // What is set by a statement is not put back behind it.
+        let settings = if matches!(statement, Statement::Set(Some(_)) | Statement::Reset(_)) {
+            &Settings::new()
+        } else {
+            settings
+        };
+        let loaded = catalog::load_from(catalog, &mut self.session);
+        let planned = self
+            .plan_with(statement, source, settings)
+            .map(|outcome| (outcome, loaded.changes_in(&self.session)));
+        self.session.forget_definitions();
+        match name.filter(|_| planned.is_ok()) {
+            Some(name) if removes => drop(self.kept.remove(&name)),
+            Some(name) => drop(self.kept.insert(name, source.len())),
+            None => {}
+        }
+        planned
+    }
+
+    /// Plans a statement with settings that hold for it alone.
+    fn plan_with(
+        &mut self,
+        statement: &Statement,
+        source: &str,
+        settings: &Settings,
+    ) -> Result<Outcome, SqlError> {
+        let (before, zone) = (self.session.config().entries().clone(), time_zone(self.session.config()));
+        let set = settings.iter().try_for_each(|(key, value)| self.session.set(key, value).map(drop));
+        let outcome = set.and_then(|()| self.plan(statement, source, zone));
+        for key in settings.keys() {
+            match before.get(key) {
+                Some(value) => drop(self.session.set(key, value)?),
+                None => self.reset(vec![key.clone()])?,
+            }
+        }
+        outcome
+    }
+
+    /// `zone`: the session's.
+    fn plan(&mut self, statement: &Statement, source: &str, zone: Zone) -> Result<Outcome, SqlError> {
+        match statement {
+            Statement::Show(show) if show.kind == ShowKind::Jobs => return Ok(Outcome::Jobs),
+            Statement::StopJob { id, savepoint: false, .. } => return Ok(Outcome::Cancel(id.clone())),
+            Statement::StopJob { id, drain, .. } => {
+                let directory = self.session.config().job().savepoint_directory;
+                return Ok(Outcome::Stop { job: id.clone(), directory, drain: *drain });
+            }
+            Statement::Reset(None) => {
+                self.reset(self.session.config().entries().keys().cloned().collect())?;
+                self.kept.retain(|name, _| !name.starts_with('\''));
+                return Ok(Outcome::Done);
+            }
+            _ => {}
+        }
+        // The set is closed also if its job is refused.
+        let mut statements = match statement {
+            Statement::EndStatementSet => std::mem::take(&mut self.inserts),
+            _ => Vec::new(),
+        };
+        self.session.keep_results(Results::default());
+        let result = self.session.execute(statement);
+        self.notes = [self.session.take_warnings(), self.session.take_notes()].concat();
+        let config = self.session.config();
+        Ok(match result? {
+            StatementResult::Job(job) if job.analyzes => {
+                return Err(SqlError::new(ErrorKind::Unsupported, NO_ANALYSIS));
+            }
+            StatementResult::Job(mut job) => match job.query.take() {
+                Some(rows) => Outcome::Query {
+                    spec: job_spec::query(*job, source, config, &self.directory),
+                    rows: Box::new(GatewayRows::new(rows.columns, time_zone(config), zone)),
+                    limit: rows.limit,
+                },
+                None => {
+                    statements.push(source.to_owned());
+                    let is_awaited =
+                        config.get("table.dml-sync").is_some_and(|is| is.eq_ignore_ascii_case("true"));
+                    Outcome::Job {
+                        spec: job_spec::insert(*job, statements, config, &self.directory),
+                        is_awaited,
+                    }
+                }
+            },
+            StatementResult::Table { columns, rows } => {
+                let cells = |row: Vec<String>| {
+                    row.into_iter().map(|text| Some(text).filter(|text| text != "<NULL>")).collect()
+                };
+                Outcome::Table(columns, rows.into_iter().map(cells).collect())
+            }
+            StatementResult::Text(text) => Outcome::Text(text),
+            StatementResult::Ok(_) => {
+                if matches!(statement, Statement::BeginStatementSet | Statement::Insert(_)) {
+                    self.inserts.push(source.to_owned());
+                }
+                Outcome::Done
+            }
+        })
+    }
+}
+
+fn too_much() -> String {
+    format!(
+        "A session keeps at most {MAX_KEPT_BYTES} bytes of settings, temporary tables and statements of a set: drop some, or make tables that are not temporary"
+    )
+}
+
+impl console::Session for ClientSession {
+    fn execute(
+        &mut self,
+        text: &str,
+        settings: &Settings,
+        catalog: &Catalog,
+    ) -> Result<(Outcome, Vec<Change>), StatementError> {
+        let refused = |error: SqlError| StatementError {
+            message: error.told(text),
+            place: error.location.as_ref().map(|location| (location.line, location.column)),
+            // Any other ends at its `;`.
+            is_unfinished: error.kind == ErrorKind::Parse
+                && error.message.contains("in the statement set, found the end"),
+        };
+        let statements = parse_script(text).map_err(refused)?;
+        let [statement] = &statements[..] else {
+            return Err(format!("A request has one statement, and this has {}", statements.len()).into());
+        };
+        let (source, statement) = (text.get(statement.span.clone()).unwrap_or_default(), &statement.node);
+        self.run(statement, source, settings, catalog).map_err(refused)
+    }
+
+    fn settings(&self) -> Settings {
+        self.session.config().entries().iter().map(|(key, value)| (key.clone(), shown(key, value))).collect()
+    }
+
+    fn complete(&mut self, text: &str, position: usize, catalog: &Catalog) -> Vec<String> {
+        let cursor = text.char_indices().nth(position).map_or(text.len(), |(at, _)| at);
+        catalog::load_from(catalog, &mut self.session);
+        let found = complete(&self.session, text, cursor);
+        self.session.forget_definitions();
+        match found {
+            Found::Words(_, words) => words,
+            Found::File(_) => Vec::new(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use console::Session as _;
+
+    use super::*;
+
+    fn settings(pairs: &[(&str, &str)]) -> Settings {
+        pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+    }
+
+    fn session(pairs: &[(&str, &str)]) -> ClientSession {
+        let config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
+        ClientSession::new(config, &settings(pairs), PathBuf::from("/")).expect("a session")
+    }
+
+    fn run(
+        session: &mut ClientSession,
+        text: &str,
+        with: &[(&str, &str)],
+    ) -> Result<Outcome, StatementError> {
+        session.execute(text, &settings(with), &Catalog::default()).map(|(outcome, _)| outcome)
+    }
+
+    #[test]
+    fn settings_are_the_sessions_or_one_statements_and_never_the_processs() {
+        let mut session = session(&[("pipeline.name", "first"), ("rest.port", "x"), ("s3.endpoint", "x")]);
+        assert_eq!(session.settings(), settings(&[("pipeline.name", "first")]));
+        let name = |session: &mut ClientSession, with: &[(&str, &str)]| match run(session, "SELECT 1;", with)
+        {
+            Ok(Outcome::Query { spec, .. }) => spec.name,
+            _ => "refused".into(),
+        };
+        assert_eq!(name(&mut session, &[("pipeline.name", "once"), ("parallelism.default", "2")]), "once");
+        assert_eq!(name(&mut session, &[("a", "b"), ("parallelism.default", "x")]), "refused");
+        assert_eq!(name(&mut session, &[("s3.endpoint", "x")]), "refused");
+        assert_eq!(session.settings(), settings(&[("pipeline.name", "first")]));
+        for statement in ["SET 'pipeline.name' = 'second'", "SET 'my.password' = 'hunter2'"] {
+            assert!(run(&mut session, statement, &[("pipeline.name", "once")]).is_ok());
+        }
+        assert_eq!(session.settings(), settings(&[("pipeline.name", "second"), ("my.password", "******")]));
+        assert!(
+            run(&mut session, "SET 's3.endpoint' = 'x'", &[]).is_err()
+                && run(&mut session, "RESET", &[]).is_ok()
+        );
+        assert_eq!(session.settings(), settings(&[("pipeline.name", "first")]));
+    }
+
+    #[test]
+    fn a_statement_set_is_one_job_and_an_unfinished_one_says_so() {
+        let mut session = session(&[]);
+        let table = "CREATE TEMPORARY TABLE s (n INT) WITH ('connector' = 'blackhole')";
+        for statement in [
+            table,
+            "BEGIN STATEMENT SET",
+            "INSERT INTO s VALUES (1)",
+            "SHOW TABLES",
+            "INSERT INTO s VALUES (2)",
+        ] {
+            assert!(run(&mut session, statement, &[]).is_ok(), "{statement}");
+        }
+        let Ok(Outcome::Job { spec, is_awaited: false }) = run(&mut session, "END", &[]) else {
+            panic!("no job")
+        };
+        assert_eq!(spec.statements.len(), 5, "{:?}", spec.statements);
+        let mut is_unfinished = |text| run(&mut session, text, &[]).err().map(|error| error.is_unfinished);
+        assert_eq!(is_unfinished("EXECUTE STATEMENT SET BEGIN INSERT INTO s VALUES (1);"), Some(true));
+        for wrong in ["SELECT x", "SELECT 1; SELECT 2", "", "SELECT 1 +;"] {
+            assert_eq!(is_unfinished(wrong), Some(false), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_job_of_a_table_as_a_query_can_be_planned_elsewhere() {
+        for create in ["CREATE TABLE t", "CREATE TABLE IF NOT EXISTS t", "CREATE OR REPLACE TABLE t"] {
+            let text = format!("{create} WITH ('connector' = 'blackhole') AS SELECT 1 AS n");
+            let Ok(Outcome::Job { spec, .. }) = run(&mut session(&[]), &text, &[]) else {
+                panic!("{create}: no job")
+            };
+            let planned = super::super::planner::SqlPlanner::session(&spec).map(|(_, job)| job.sinks.len());
+            assert_eq!(planned, Ok(1), "{create}");
+        }
+    }
+
+    #[test]
+    fn what_a_session_keeps_is_bounded() {
+        let mut session = session(&[]);
+        let view =
+            |name: &str| format!("CREATE TEMPORARY VIEW {name} AS SELECT '{}' AS t", "x".repeat(600_000));
+        assert!(run(&mut session, &view("a"), &[]).is_ok());
+        assert!(run(&mut session, &view("b"), &[]).is_err_and(|error| error.message.contains("at most")));
+        assert!(
+            run(&mut session, "DROP TEMPORARY VIEW `a`", &[]).is_ok()
+                && run(&mut session, &view("b"), &[]).is_ok()
+        );
+    }
+}

@@ -1,0 +1,98 @@
+//! Splits partially typed SQL into complete statements and an unfinished rest.
+
+use super::scan::{Kind, Piece, pieces};
+
+/// How a statement's rows are shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shape {
+    /// As `sql-client.execution.result-mode` says: the statement ended with `;`.
+    Usual,
+    /// One column a line: it ended with `\G`.
+    Vertical,
+}
+
+/// A part of the text that is complete.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Complete {
+    /// Where it is in the text, without what ends it.
+    pub start: usize,
+    /// The byte offset after its last character.
+    pub end: usize,
+    /// The layout that its terminator asks for.
+    pub shape: Shape,
+}
+
+/// Finds the statements that are complete, and where the rest begins; `None`: nothing but white space and comments follows.
+pub fn split(text: &str) -> (Vec<Complete>, Option<usize>) {
+    let mut complete = Vec::new();
+    let mut statement: Vec<Piece<'_>> = Vec::new();
+    let mut comment = None;
+    for piece in pieces(text) {
+        let shape = match piece.kind {
+            Kind::Comment => {
+                // One that is open goes on in the next line.
+                comment = piece.is_open.then_some(piece.start);
+                continue;
+            }
+            Kind::Semicolon if is_within_set(&statement) => {
+                statement.push(piece);
+                continue;
+            }
+            Kind::Semicolon => Shape::Usual,
+            Kind::Vertical => Shape::Vertical,
+            _ => {
+                statement.push(piece);
+                continue;
+            }
+        };
+        if let Some(first) = statement.first() {
+            complete.push(Complete { start: first.start, end: piece.start, shape });
+        }
+        statement.clear();
+    }
+    (complete, statement.first().map(|piece| piece.start).or(comment))
+}
+
+/// Whether a `;` here only ends an INSERT within `STATEMENT SET BEGIN … END`.
+fn is_within_set(statement: &[Piece<'_>]) -> bool {
+    let begins = |three: &[Piece<'_>]| three[0].is("STATEMENT") && three[1].is("SET") && three[2].is("BEGIN");
+    // It stands in front: EXECUTE STATEMENT SET BEGIN, and with EXPLAIN before it.
+    let head = &statement[..statement.len().min(8)];
+    let Some(begin) = head.windows(3).position(begins) else { return false };
+    let is_end =
+        |last: &[Piece<'_>]| last[1].is("END") && (last[0].kind == Kind::Semicolon || last[0].is("BEGIN"));
+    !statement[begin + 2..].windows(2).next_back().is_some_and(is_end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn complete(text: &str) -> (Vec<&str>, Option<&str>) {
+        let (complete, rest) = split(text);
+        (complete.iter().map(|part| &text[part.start..part.end]).collect(), rest.map(|rest| &text[rest..]))
+    }
+
+    #[test]
+    fn statements_end_where_those_of_a_script_do() {
+        assert_eq!(
+            complete("SELECT ';' -- ;\n;; SELECT `;`"),
+            (vec!["SELECT ';' -- ;\n"], Some("SELECT `;`"))
+        );
+        assert_eq!(complete(" -- nothing; at all\n /* yet */"), (vec![], None));
+        assert_eq!(complete("/* more"), (vec![], Some("/* more")));
+        assert_eq!(complete("SELECT 'it''s; "), (vec![], Some("SELECT 'it''s; ")));
+        let set = "EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1; INSERT INTO b SELECT CASE WHEN x THEN 1 END; END";
+        assert_eq!(complete(&format!("{set}; SELECT 1;")), (vec![set, "SELECT 1"], None));
+        assert_eq!(complete("EXECUTE STATEMENT SET BEGIN INSERT INTO a SELECT 1;").0, Vec::<&str>::new());
+        // INSERTs are added to it one by one.
+        assert_eq!(complete("BEGIN STATEMENT SET; INSERT INTO a SELECT 1; END;").0.len(), 3);
+    }
+
+    #[test]
+    fn rows_are_shown_one_column_a_line_on_demand() {
+        let (parts, rest) = split("SELECT 1 \\G SELECT 2;");
+        assert_eq!(parts.iter().map(|part| part.shape).collect::<Vec<_>>(), [Shape::Vertical, Shape::Usual]);
+        assert_eq!(rest, None);
+    }
+}
