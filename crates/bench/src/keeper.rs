@@ -9,45 +9,46 @@ use streamkeeper_keeper::bench::{Case, Options};
 /// What `streamkeeper bench keeper` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Each server is a process of its own on an empty directory; they take turns case by case. CPU is that of the server's
-process, user and system. COMMAND is run by a shell, with {port} and {data} replaced. Against Apache ZooKeeper:
+Each server runs in its own process on an empty directory, and the servers alternate for each case. CPU is \
+the server's user and system time. COMMAND runs in a shell, with {port} and {data} substituted. To compare \
+with Apache ZooKeeper:
   streamkeeper bench keeper --against 'crates/keeper/tests/foreign/bench_apache.sh {port} {data}'
 
 Cases:
-  create     persistent znodes of 100 bytes
-  set, get   one of 1000 znodes
-  children   getChildren2 of a znode with 20
-  multi      create a znode, set another, delete the first
-  ephemeral  create an ephemeral sequential znode, delete it
-  watch      set a znode that all connections watch; an operation is one notification
-  connect    open a session, close it")]
+  create     create persistent 100-byte znodes
+  set, get   write or read one of 1000 znodes
+  children   call getChildren2 on a znode with 20 children
+  multi      create a znode, set another and delete the first, in one transaction
+  ephemeral  create and delete an ephemeral sequential znode
+  watch      set a znode that all connections watch; each notification counts as an operation
+  connect    open and close a session")]
 pub(crate) struct KeeperBenchArgs {
-    /// Command of a server to compare with.
+    /// The command that starts a server to compare with.
     #[arg(long, value_name = "COMMAND")]
     against: Option<String>,
-    /// Command of the server to measure [default: this program's keeper].
+    /// The command that starts the server to benchmark [default: the built-in server].
     #[arg(long, value_name = "COMMAND")]
     server: Option<String>,
-    /// Port of the first server; the second has the next.
+    /// The first server's port. The second server uses the next port.
     #[arg(long, default_value_t = 22181)]
     port: u16,
-    /// Where the servers keep their data, in `server-a` and `server-b`, which are deleted first. Not on a tmpfs, where an fsync does
-    /// nothing.
+    /// The directory for the servers' data. Its subdirectories `server-a` and `server-b` are deleted first.
+    /// Avoid tmpfs, where fsync has no effect.
     #[arg(long, default_value = "target/bench-keeper")]
     data: PathBuf,
-    /// Cases to run.
+    /// The cases to run.
     #[arg(long, value_delimiter = ',', value_parser = case, default_values = Case::ALL.map(Case::name))]
     cases: Vec<Case>,
-    /// Numbers of connections.
+    /// The connection counts to test.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 16, 128])]
     connections: Vec<u16>,
-    /// Requests under way on each connection.
+    /// The numbers of in-flight requests per connection to test.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 16])]
     depth: Vec<u16>,
-    /// Seconds per case.
+    /// The duration of each case in seconds.
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// Measure the memory of so many znodes of 100 bytes as well.
+    /// Also measure the memory used by this many 100-byte znodes.
     #[arg(long, value_name = "N")]
     znodes: Option<usize>,
 }

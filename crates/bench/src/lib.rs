@@ -35,11 +35,11 @@ struct BenchChoice {
 
 #[derive(Subcommand, Debug)]
 enum BenchCommand {
-    /// Measure the engine on the Nexmark queries.
+    /// Benchmark the engine with the Nexmark queries.
     Nexmark(nexmark::BenchArgs),
-    /// Measure the keeper, and another ZooKeeper server beside it.
+    /// Benchmark the ZooKeeper server, optionally against another one.
     Keeper(keeper::KeeperBenchArgs),
-    /// Measure a cluster: throughput, latency, and what is felt when its processes die.
+    /// Benchmark a cluster's throughput, latency and failover.
     Cluster(cluster::ClusterBenchArgs),
 }
 

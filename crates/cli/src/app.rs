@@ -16,19 +16,19 @@ pub trait ExtraCommands: Subcommand {
     fn run(self) -> Result<(), Failure>;
 }
 
-/// A stream processor that speaks Flink SQL.
+/// A stream processor for Flink SQL, with a built-in ZooKeeper server.
 #[derive(Parser)]
 #[command(
     name = "streamkeeper",
     version = version::text(),
     after_help = "\
 Examples:
-  streamkeeper sql                              # a shell
+  streamkeeper sql                              # interactive shell
   streamkeeper sql -f examples/flights/delays.sql
   streamkeeper sql -e \"SELECT city, SUM(fee) FROM 'rides.csv' GROUP BY city\" -o totals.csv
   streamkeeper sql -f job.sql --set parallelism.default=2 --from-checkpoint checkpoints/
 
-Exit codes: 0 success, 1 a job failed, 2 the statements or options are wrong."
+Exit codes: 0 success, 1 a job failed, 2 invalid SQL or options."
 )]
 struct Cli<X: Subcommand> {
     #[command(subcommand)]
@@ -37,60 +37,60 @@ struct Cli<X: Subcommand> {
 
 #[derive(Subcommand)]
 enum Command<X: Subcommand> {
-    /// Run SQL statements, from a file or as you type them; each INSERT or statement set is a job, and runs to its end.
+    /// Run SQL from a script or in an interactive shell.
     Sql(sql::SqlArgs),
-    /// Run the example: real departures from New York, their hourly delays, and alerts. Writes its script and data to ./examples.
+    /// Write the flight delays example to ./examples and run it.
     Example,
-    /// Run a whole cluster in one process: keeper, JobManager, TaskManager and REST API.
+    /// Run a complete cluster in one process.
     Standalone(cluster::StandaloneArgs),
-    /// Run a JobManager of a cluster; of several, one leads.
+    /// Run a JobManager.
     Jobmanager(cluster::RoleArgs),
-    /// Run a TaskManager of a cluster.
+    /// Run a TaskManager.
     Taskmanager(cluster::RoleArgs),
-    /// Submit the jobs of a script to a cluster.
+    /// Submit a SQL script to a cluster.
     Run(cluster::RunArgs),
-    /// Run a script here and on a Flink cluster, and show the first rows that differ.
+    /// Compare a script's results with those of a Flink cluster.
     Compare(flink::CompareArgs),
-    /// List the jobs of a cluster.
+    /// List jobs.
     List(cluster::ListArgs),
-    /// Show a job of a cluster: its tasks, where they run, what they have done.
+    /// Show a job's status, tasks and metrics.
     Info(cluster::JobArgs),
-    /// Stop a job of a cluster, without a savepoint.
+    /// Cancel a job without a savepoint.
     Cancel(cluster::CancelArgs),
-    /// Take a savepoint of a job of a cluster, which runs on; or look at one, or delete it.
+    /// Take, inspect or delete a savepoint.
     Savepoint(cluster::SavepointArgs),
-    /// End a job of a cluster with a savepoint.
+    /// Stop a job with a savepoint.
     Stop(cluster::StopArgs),
-    /// Take a checkpoint of a job of a cluster, now.
+    /// Trigger a checkpoint.
     Checkpoint(cluster::CheckpointArgs),
-    /// Run a job of a cluster again that has failed, from its latest checkpoint.
+    /// Restart a failed job from its latest checkpoint.
     Rerun(cluster::RerunArgs),
-    /// Let a running job of a cluster go on at another parallelism.
+    /// Change a running job's parallelism.
     Rescale(cluster::RescaleArgs),
-    /// Let a running job of a cluster go on with another version of its SQL.
+    /// Replace a running job's SQL and keep its state.
     Upgrade(cluster::UpgradeArgs),
-    /// Show what has happened in a cluster, and why.
+    /// Show the cluster's event log.
     Events(cluster::EventsArgs),
-    /// Show what JobManagers and TaskManagers of a cluster have logged.
+    /// Show JobManager and TaskManager logs.
     Logs(cluster::LogsArgs),
-    /// Show what is wrong with a cluster, and change what is watched and who is told.
+    /// Show alerts, and manage alert rules and receivers.
     Alerts(cluster::AlertsArgs),
-    /// Find, and delete, checkpoints that no job of a cluster needs.
+    /// Find and delete orphaned checkpoints.
     Gc(cluster::GcArgs),
-    /// Say what is wrong with a cluster and its ZooKeeper, and what to change.
+    /// Check a cluster and its ZooKeeper ensemble for problems.
     Doctor(doctor::DoctorArgs),
     #[command(flatten)]
     Extra(X),
-    /// Print a script that lets a shell complete this command's words.
+    /// Generate a shell completion script.
     Completion(completion::CompletionArgs),
-    /// Write the pages of `man` for this command into a directory.
+    /// Generate man pages.
     #[command(hide = true)]
     Manual(manual::ManualArgs),
-    /// A shell for ZooKeeper servers, with zkCli's commands.
+    /// Run a ZooKeeper shell with zkCli's commands.
     Zk(zk::ZkArgs),
-    /// Read and change configuration documents, which jobs follow while they run.
+    /// Manage live configuration documents and list configuration keys.
     Config(config::ConfigArgs),
-    /// Say who may use a cluster's REST API, and as what.
+    /// Manage the REST API's users and roles.
     User(user::UserArgs),
     /// Run a ZooKeeper-compatible server.
     Keeper(keeper::KeeperArgs),

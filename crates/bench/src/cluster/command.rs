@@ -33,51 +33,54 @@ const PLAN_QUICK: &str = include_str!("plan-quick.txt");
 /// What `streamkeeper bench cluster` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = concat!("\
-A cluster of this program's processes (keeper, JobManagers, TaskManagers) is started on free ports, measured, and ended again:
-  requests to ZooKeeper, and rows through a job with keyed state: as many as go, then latencies at shares of that
-  availability while the fault plan happens, and whether the committed output equals that of an undisturbed run
-Into the output directory go report.txt, report.json and report.html; the next run is compared with report.json. A run takes less than
-five minutes, with --quick about one.
+Starts a temporary cluster (ZooKeeper, JobManagers, TaskManagers) on free ports and measures:
+  - peak throughput of ZooKeeper and of a job with keyed state, then latency at fractions of that peak
+  - availability during the fault plan, and whether the committed output equals that of a fault-free run
 
-A fault plan is a text of lines `SECOND FAULT [SECONDS]`: when, what, and after how long the process is started again (3 s). Faults are
-leader-kill, worker-kill and zookeeper-restart, each by SIGKILL. The built-in plan:
+Writes report.txt, report.json and report.html to the output directory. The next run is compared with \
+report.json. A run takes under five minutes, or about one with --quick.
+
+Each line of a fault plan is `SECOND FAULT [SECONDS]`: the time, the fault, and the delay before the \
+process restarts (3 s). The faults are leader-kill, worker-kill and zookeeper-restart; each sends SIGKILL. \
+The built-in plan:
 ", include_str!("plan.txt"), "
-With -m a cluster that runs is measured, without faults. It needs as many free slots as twice the parallelism, and the output directory
-must be one that its TaskManagers have: rows end in exactly-once files there.
+With -m, a running cluster is measured without faults. It needs twice as many free slots as the \
+parallelism. Its TaskManagers must be able to write to the output directory, which receives the \
+exactly-once output files.
 
-Exit codes: 0 measured, 1 it could not be measured or the output was wrong, 2 it was asked wrongly."))]
+Exit codes: 0 success, 1 the benchmark failed or the output was incorrect, 2 invalid options."))]
 pub(crate) struct ClusterBenchArgs {
-    /// Where the report goes, and, while it runs, what the cluster keeps. Not on a tmpfs, where an fsync does nothing.
+    /// The directory for the report and the cluster's data. Avoid tmpfs, where fsync has no effect.
     #[arg(short, long, value_name = "DIR", default_value = "target/bench-cluster")]
     output: PathBuf,
-    /// A smaller round: shorter cases, fewer of them, and a short fault plan.
+    /// Run fewer and shorter cases, with a short fault plan.
     #[arg(long)]
     quick: bool,
-    /// File with a fault plan.
+    /// Read the fault plan from a file.
     #[arg(long, value_name = "FILE")]
     plan: Option<PathBuf>,
-    /// Let nothing fail.
+    /// Do not inject faults.
     #[arg(long, conflicts_with = "plan")]
     no_faults: bool,
-    /// Measure the cluster whose REST API is here, instead of one of its own.
+    /// Benchmark the running cluster with this REST address, instead of starting one.
     #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
     jobmanager: Option<String>,
-    /// How many JobManagers are started.
+    /// The number of JobManagers to start.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=8))]
     job_managers: u16,
-    /// How many TaskManagers are started.
+    /// The number of TaskManagers to start.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=8))]
     task_managers: u16,
-    /// Subtasks per task.
+    /// The parallelism of the jobs.
     #[arg(short, long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     parallelism: u16,
-    /// Set a key, of the processes that are started and of the jobs; may be repeated.
+    /// Set a configuration key for the started processes and the jobs. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// Print the report as JSON.
     #[arg(long)]
     json: bool,
-    /// Leave the directory of the cluster, with its logs.
+    /// Keep the cluster's directory and logs after the run.
     #[arg(long)]
     keep: bool,
 }

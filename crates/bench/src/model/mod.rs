@@ -32,37 +32,37 @@ Examples:
   streamkeeper model election --servers 3 --votes 1:0x100000007:1,1:0x100000005:3
   streamkeeper model znode --name /app/latch- --data-bytes 100
 
-Where it measures, a few ephemeral znodes are made below its root, and removed again.")]
+Measuring a server creates a few ephemeral znodes under its root, and then deletes them.")]
 pub(crate) struct ModelArgs {
     #[command(subcommand)]
     model: Model,
-    /// Measure at this server as well; otherwise at that of the configuration (high-availability.zookeeper.quorum), if it can be reached.
+    /// Also measure this ZooKeeper server [default: high-availability.zookeeper.quorum, if reachable].
     #[arg(long, value_name = "HOST:PORT", global = true)]
     zookeeper: Option<String>,
-    /// Print JSON.
+    /// Print the output as JSON.
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Subcommand, Debug)]
 enum Model {
-    /// How long a write takes in an ensemble.
+    /// Estimate an ensemble's write latency.
     Zab(EnsembleArgs),
-    /// Who leads, and how soon after a leader's death.
+    /// Predict the elected leader and the failover time.
     Election(ElectionArgs),
-    /// What a znode is.
+    /// Show a znode's structure and size.
     Znode(ZnodeArgs),
 }
 
 #[derive(Args, Debug)]
 struct EnsembleArgs {
-    /// Servers of the ensemble, or candidates.
+    /// The number of ensemble members or election candidates.
     #[arg(long, value_name = "N", default_value_t = 3)]
     servers: usize,
-    /// Round trip in milliseconds: one for all, or one for each follower.
+    /// The round-trip time in milliseconds: one value for all followers, or one for each.
     #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = milliseconds, default_value = "0.5")]
     rtt: Vec<f64>,
-    /// What a disk takes for an fsync, in milliseconds: one for all, or one for each server, the leader first.
+    /// The fsync time in milliseconds: one value for all servers, or one for each, leader first.
     #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = milliseconds, default_value = "2")]
     fsync: Vec<f64>,
 }
@@ -71,26 +71,26 @@ struct EnsembleArgs {
 struct ElectionArgs {
     #[command(flatten)]
     ensemble: EnsembleArgs,
-    /// Elections, or deaths of leaders.
+    /// The number of elections or leader failures.
     #[arg(long, value_name = "K", default_value_t = 1)]
     rounds: u32,
-    /// Session timeout that is asked for, in milliseconds.
+    /// The requested session timeout in milliseconds.
     #[arg(long, value_name = "MS", default_value = "60000", value_parser = milliseconds)]
     session_timeout: f64,
     /// The servers' tickTime in milliseconds.
     #[arg(long, value_name = "MS", default_value = "2000", value_parser = milliseconds)]
     tick_time: f64,
-    /// Votes of the servers that take part, as epoch:zxid:id. All, with the same epoch and zxid, unless given.
+    /// The participants' votes, as epoch:zxid:id [default: all servers, with equal epoch and zxid].
     #[arg(long, value_name = "VOTE", value_delimiter = ',')]
     votes: Vec<Vote>,
 }
 
 #[derive(Args, Debug)]
 struct ZnodeArgs {
-    /// Its path.
+    /// The znode's path.
     #[arg(long, value_name = "PATH", default_value = "/app/latch-")]
     name: String,
-    /// How much data it has.
+    /// The size of the znode's data in bytes.
     #[arg(long, value_name = "BYTES", default_value_t = 100)]
     data_bytes: usize,
 }

@@ -73,37 +73,41 @@ fn queries() -> Vec<Query> {
 /// What `streamkeeper bench` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Each query reads generated Nexmark events from CSV files and writes to `blackhole`, with a checkpoint every 10 s. CPU is
-that of all threads of the process, memory its peak. Rows are those of the tables that the query reads. `vs Flink` is rows per CPU-second against the figure of Flink
-2.3.0 on a 2-core machine (0.43 M for q0 and so on), not measured in the same run. With $FLINK_HOME set (and a JDK 17 on
-the path) Flink runs each query in the same run, in a local cluster, and the ratio is against that.
+Each query reads generated Nexmark events from CSV files and writes to `blackhole`, with a checkpoint \
+every 10 s. CPU is the total of all threads, memory is the process's peak, and rows are the query's input \
+rows.
 
-With --kafka the queries read topics with the same events as JSON, and Flink needs flink-sql-connector-kafka in its `lib`. Another one, `copy`, writes all
-bids to another topic. Then they come while they are copied: as many as possible, and half as many (or --rate), of which is told by how much
-each is late there. The topics are deleted in the end.")]
+`vs Flink` compares rows per CPU-second with recorded figures for Flink 2.3.0 on a 2-core machine (0.43 M \
+for q0, for example). If $FLINK_HOME is set and JDK 17 is on the path, Flink runs each query in a local \
+cluster, and the ratio uses that measurement instead.
+
+With --kafka, the queries read the same events as JSON from topics, and Flink needs \
+flink-sql-connector-kafka in its `lib` directory. An extra query, `copy`, writes all bids to another \
+topic. It then runs on live input, first at peak rate and then at half that rate (or --rate), where its \
+latency is reported. The topics are deleted afterwards.")]
 pub(crate) struct BenchArgs {
-    /// Number of bids; for each 46 of them there are 3 auctions and a person.
+    /// The number of bids. For every 46 bids there are 3 auctions and 1 person.
     #[arg(long, default_value_t = 10_000_000)]
     bids: u64,
-    /// Queries to run, such as q0,q5; without it all of them, which need up to 5 GiB of memory.
+    /// The queries to run, such as q0,q5 [default: all, which needs up to 5 GiB of memory].
     #[arg(long, value_delimiter = ',')]
     queries: Vec<String>,
-    /// Where the events are generated, or found from an earlier run of the same size.
+    /// The directory for generated events. Events from an earlier run of the same size are reused.
     #[arg(long, default_value = "target/nexmark")]
     data: PathBuf,
-    /// Subtasks per task.
+    /// The parallelism of the queries.
     #[arg(short, long, default_value_t = 1)]
     parallelism: u16,
-    /// Read the events from topics of this Kafka, 2.4 or newer.
+    /// Read the events from topics on this Kafka cluster (2.4 or newer).
     #[arg(long, value_name = "HOST:PORT")]
     kafka: Option<String>,
-    /// How many rows a second `copy` gets when its latency is measured [default: half of what reaches the other topic of as many as possible].
+    /// The input rate of the `copy` latency test in rows per second [default: half of its peak throughput].
     #[arg(long, value_name = "ROWS", requires = "kafka", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// The program to measure, such as another release [default: this one].
+    /// The binary to benchmark, such as another release [default: this binary].
     #[arg(long, value_name = "PATH")]
     engine: Option<PathBuf>,
-    /// Set a configuration key for each query, in both engines; may be repeated.
+    /// Set a configuration key for every query in both engines. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = set_statement)]
     set: Vec<String>,
 }

@@ -13,7 +13,7 @@ Examples:
   streamkeeper completion zsh > \"${fpath[1]}/_streamkeeper\"
   streamkeeper completion fish > ~/.config/fish/completions/streamkeeper.fish")]
 pub(crate) struct CompletionArgs {
-    /// The shell.
+    /// The shell to generate the script for.
     #[arg(value_enum)]
     shell: Shell,
 }

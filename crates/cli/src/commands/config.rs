@@ -23,7 +23,8 @@ use crate::output::screen::tell;
 /// What `streamkeeper config` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-SCOPE is cluster, job/<name>, shared/<doc>, or alerts. A job reads them as CONFIG('cluster', …), CONFIG('job', …), CONFIG('<doc>', …).
+SCOPE is cluster, job/<name>, shared/<doc>, or alerts. Jobs read documents with CONFIG('cluster', …), \
+CONFIG('job', …) and CONFIG('<doc>', …).
 
 Examples:
   streamkeeper config set shared/rules '{\"threshold\": 5}' --schema rules.schema.json --comment 'first guess'
@@ -32,15 +33,15 @@ Examples:
   streamkeeper config rollback shared/rules 3
   streamkeeper config keys checkpoint
 
-Exit codes: 0 success, 1 the cluster could not do it or somebody else came first, 2 the options or the document are wrong.")]
+Exit codes: 0 success, 1 a cluster error or a conflicting write, 2 invalid options or document.")]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
     command: ConfigCommand,
-    /// Servers of ZooKeeper, host:port,host:port: read and write the documents there, without a JobManager.
+    /// Access the documents directly on these ZooKeeper servers (host:port,host:port), without a JobManager.
     #[arg(long, value_name = "SERVERS", global = true)]
     zookeeper: Option<String>,
-    /// A JobManager's REST API, as host:port: the documents of its cluster. Otherwise the leader's that ZooKeeper names, or that of `rest.address`
-    /// and `rest.port`, or localhost:8081.
+    /// The JobManager's REST address [default: the leader registered in ZooKeeper, else `rest.address` and
+    /// `rest.port`, else localhost:8081].
     #[arg(
         short = 'm',
         long = "jobmanager",
@@ -49,72 +50,72 @@ pub(crate) struct ConfigArgs {
         conflicts_with = "zookeeper"
     )]
     jobmanager: Option<String>,
-    /// Set a configuration key; may be repeated.
+    /// Set a configuration key. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", global = true)]
     set: Vec<String>,
-    /// Answer in JSON.
+    /// Print the output as JSON.
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Subcommand, Debug)]
 enum ConfigCommand {
-    /// Print the content of the revision in force, or of another.
+    /// Print a document.
     Get {
         scope: Scope,
-        /// Another revision.
+        /// The revision to print [default: the current revision].
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
     },
-    /// Write a new revision.
+    /// Write a new revision of a document.
     Set {
         scope: Scope,
-        /// The content, a JSON object; left out, it stays as it is.
+        /// The content, as a JSON object [default: unchanged].
         data: Option<String>,
-        /// Read the content from a file; `-` is standard input.
+        /// Read the content from a file, or from standard input with `-`.
         #[arg(short, long, value_name = "FILE", conflicts_with = "data")]
         file: Option<PathBuf>,
-        /// A JSON Schema that this and all later revisions have to match.
+        /// A JSON Schema that this and all later revisions must match.
         #[arg(long, value_name = "FILE")]
         schema: Option<PathBuf>,
-        /// From now on without a schema.
+        /// Remove the document's schema.
         #[arg(long, conflicts_with = "schema")]
         no_schema: bool,
-        /// Only if this revision is in force; 0: only if there is none.
+        /// Write only if this is the current revision; 0 requires that the document does not exist.
         #[arg(long, value_name = "N")]
         expect: Option<u64>,
         #[command(flatten)]
         note: Note,
     },
-    /// Make the content and schema of an old revision a new one.
+    /// Restore an earlier revision's content and schema as a new revision.
     Rollback {
         scope: Scope,
         revision: u64,
         #[command(flatten)]
         note: Note,
     },
-    /// Show what differs between two revisions.
+    /// Show the differences between two revisions.
     Diff {
         scope: Scope,
-        /// The one before NEW, unless given.
+        /// The older revision [default: the one before NEW].
         old: Option<u64>,
-        /// The one in force, unless given.
+        /// The newer revision [default: the current revision].
         new: Option<u64>,
     },
-    /// List revisions, the newest first.
+    /// List a document's revisions, newest first.
     History {
         scope: Scope,
-        /// So many at most.
+        /// The maximum number of revisions to list.
         #[arg(long, value_name = "N", default_value_t = 20)]
         limit: usize,
     },
     /// List all documents.
     List,
-    /// Seal a secret from standard input, and print what to write into a document.
+    /// Encrypt a secret from standard input, and print the value to put in a document.
     Seal,
-    /// List the settings of jobs and processes (streamkeeper.yaml, --set, SET) and of the keeper (zoo.cfg), with their defaults.
+    /// List the keys of streamkeeper.yaml, --set, SET and zoo.cfg, with their defaults.
     Keys {
-        /// Only those that have this in their name or description, such as `checkpoint`.
+        /// Show only keys whose name or description contains this text, such as `checkpoint`.
         #[arg(default_value = "", hide_default_value = true)]
         word: String,
     },
@@ -122,10 +123,11 @@ enum ConfigCommand {
 
 #[derive(Args, Debug)]
 struct Note {
-    /// Why.
+    /// The reason for the change.
     #[arg(long, default_value = "", hide_default_value = true)]
     comment: String,
-    /// Who; $USER, unless given. With a login it is always who has logged in.
+    /// The author of the change [default: $USER]. With authentication, the authenticated user is always
+    /// recorded.
     #[arg(long)]
     author: Option<String>,
 }

@@ -19,30 +19,33 @@ Examples:
   streamkeeper keeper --config /etc/zookeeper/conf/zoo.cfg
   streamkeeper keeper --config zoo.cfg --set tickTime=500 --set 4lw.commands.whitelist=*
 
-All keys of ZooKeeper's administrator's guide are known, in zoo.cfg and with --set; those that do not apply are warned of once.
-`streamkeeper config keys` lists them with their defaults.
-A data directory of Apache ZooKeeper 3.5 to 3.9 opens as it is, and goes back. The log goes to standard error; STREAMKEEPER_LOG
-sets its level (info). SIGTERM and SIGINT stop the server cleanly.")]
+All keys in the ZooKeeper Administrator's Guide are recognized, in zoo.cfg and with --set. Keys that do \
+not apply cause one warning. Run `streamkeeper config keys` to list them with their defaults.
+
+Data directories are compatible with Apache ZooKeeper 3.5 to 3.9, in both directions. Logs go to standard \
+error; STREAMKEEPER_LOG sets the level (info). SIGTERM and SIGINT shut the server down gracefully.")]
 pub(crate) struct KeeperArgs {
-    /// A zoo.cfg.
+    /// The zoo.cfg file to read.
     #[arg(short, long, value_name = "FILE", required_unless_present = "data_dir")]
     config: Option<PathBuf>,
-    /// Directory of snapshots and transaction logs: short for --set dataDir=DIR.
+    /// The directory for snapshots and transaction logs. Short for --set dataDir=DIR.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// This server's number among the server.N lines, for a directory whose file myid does not say it yet.
+    /// This server's ID among the server.N lines, if the data directory has no myid file yet.
     #[arg(long, value_name = "N", requires = "data_dir")]
     my_id: Option<u8>,
-    /// Port for clients: short for --set clientPort=PORT. 2181 without --config.
+    /// The client port; 2181 without --config. Short for --set clientPort=PORT.
     #[arg(long, value_name = "PORT")]
     client_port: Option<u16>,
-    /// Address for clients: short for --set clientPortAddress=HOST. All addresses unless set.
+    /// The address to listen on for clients; all addresses unless set. Short for --set
+    /// clientPortAddress=HOST.
     #[arg(long, value_name = "HOST")]
     listen: Option<String>,
-    /// Port of the admin server: short for --set admin.serverPort=PORT. Without --config it does not run unless this is given.
+    /// The AdminServer's port. Without --config, the AdminServer runs only if this is given. Short for --set
+    /// admin.serverPort=PORT.
     #[arg(long, value_name = "PORT")]
     admin_port: Option<u16>,
-    /// Set a key; may be repeated, and wins over the file.
+    /// Set a configuration key, overriding the file. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
 }

@@ -9,7 +9,7 @@ use crate::Failure;
 /// What `streamkeeper manual` is asked to do.
 #[derive(Args, Debug)]
 pub(crate) struct ManualArgs {
-    /// Where the pages go: a directory that is there.
+    /// An existing directory to write the pages to.
     directory: PathBuf,
 }
 

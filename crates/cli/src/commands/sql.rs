@@ -36,60 +36,62 @@ const MAX_SCRIPT_BYTES: u64 = 4 << 20;
 /// What `streamkeeper sql` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = format!("\
-Keys are Flink's. Those most often needed:
-{}Keys are taken from streamkeeper.yaml (in this directory, or $STREAMKEEPER_CONF), then --set, then SET statements.
-`streamkeeper config keys` lists them all.
+Configuration keys are the same as in Flink. Common keys:
+{}Keys are read from streamkeeper.yaml (in the current directory, or at $STREAMKEEPER_CONF), then from \
+--set, then from SET statements. Run `streamkeeper config keys` to list them all.
 
-After a crash, run the same script with --from-checkpoint and the checkpoint directory: output goes on exactly
-where it was committed.", super::config_keys::often_needed()))]
+Each INSERT or statement set is a job, and runs to completion. After a crash, run the same script with \
+--from-checkpoint and the checkpoint directory: output resumes exactly after the last commit.", super::config_keys::often_needed()))]
 pub(crate) struct SqlArgs {
-    /// File with SQL statements; `-` reads standard input. Without it, and without -e, statements are typed at the terminal.
+    /// Read SQL from a file, or from standard input with `-`. Without --file or --execute, an interactive
+    /// shell starts.
     #[arg(short, long, value_name = "FILE", conflicts_with = "execute")]
     pub(crate) file: Option<PathBuf>,
-    /// SQL statements.
+    /// The SQL statements to run.
     #[arg(short, long, value_name = "STATEMENT", allow_hyphen_values = true)]
     pub(crate) execute: Option<String>,
-    /// Execute this file first: keys, tables, views and functions, but no job.
+    /// Run this initialization script first. It may set keys and create tables, views and functions, but not
+    /// start jobs.
     #[arg(short, long, value_name = "FILE")]
     pub(crate) init: Option<PathBuf>,
-    /// Run the statements on a cluster: the JobManager's REST API.
+    /// Run the statements on the cluster with this REST address.
     #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
     pub(crate) jobmanager: Option<String>,
-    /// Where the shell keeps what was typed ($XDG_STATE_HOME/streamkeeper/sql_history).
+    /// The shell's history file [default: $XDG_STATE_HOME/streamkeeper/sql_history].
     #[arg(long, value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
-    /// Set a configuration key; may be repeated.
+    /// Set a configuration key. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Subtasks per task: short for --set parallelism.default=N.
+    /// The default parallelism. Short for --set parallelism.default=N.
     #[arg(short, long, value_name = "N")]
     pub(crate) parallelism: Option<u16>,
-    /// Resume from a checkpoint: its `chk-N` directory, or the checkpoint directory of the run (its latest); or from a savepoint.
-    /// Forks the run if it is still alive, or has a newer checkpoint.
+    /// Restore from a savepoint, a `chk-N` directory, or the latest checkpoint in a checkpoint directory. If
+    /// the original run is still alive or has a newer checkpoint, this run forks from it.
     #[arg(long, value_name = "PATH", visible_alias = "from-savepoint")]
     pub(crate) from_checkpoint: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) recovery: RecoveryArgs,
-    /// The form of a SELECT's rows: a table at a terminal, and the print connector's lines elsewhere, if nothing is said.
+    /// The output format for query results [default: table on a terminal, changelog otherwise].
     #[arg(long, value_name = "FORMAT")]
     pub(crate) format: Option<Format>,
-    /// Write the rows of the script's SELECT to this file: .csv, .tsv, .json, .xlsx, .parquet or .arrow, or .svg and .html for a chart.
-    /// Write the rows of the script's SELECT to this file: .csv, .tsv, .json, .xlsx or .parquet, or .svg, .png and .html for a chart.
+    /// Write the query result to a file. The extension selects the format: .csv, .tsv, .json, .xlsx, .parquet
+    /// or .arrow, or .svg, .png or .html for a chart.
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
-    /// A file as a table of this name, which is called FILE otherwise; may be repeated.
+    /// Register a file as a table with the given name. May be repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = session_file::table)]
     pub(crate) table: Vec<(String, String)>,
-    /// Begin with the tables, views, functions and settings that earlier commands with this file have made, and add those of this one.
+    /// Load tables, views, functions and settings from this session file, and save new ones to it.
     #[arg(long, value_name = "FILE", conflicts_with = "jobmanager")]
     pub(crate) session: Option<PathBuf>,
-    /// End as by Ctrl-C when standard input is closed: for programs that start this one, and may die before it.
+    /// Exit as on Ctrl-C when standard input closes, so that this process does not outlive its parent.
     #[arg(long, hide = true)]
     pub(crate) end_with_stdin: bool,
-    /// Print nothing but results and errors.
+    /// Print only results and errors.
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// Write what each job did to this file, as JSON lines.
+    /// Write each job's statistics to this file as JSON lines.
     #[arg(long, value_name = "FILE")]
     pub(crate) report: Option<PathBuf>,
 }
@@ -97,10 +99,10 @@ pub(crate) struct SqlArgs {
 /// How a checkpoint or savepoint is begun with.
 #[derive(Args, Debug)]
 pub(crate) struct RecoveryArgs {
-    /// Drop the state of operators that the job does not have (any more), instead of refusing.
+    /// Discard restored state that matches no operator, instead of failing.
     #[arg(long)]
     allow_non_restored_state: bool,
-    /// Own the savepoint or checkpoint: delete it when the job does not need it any more.
+    /// Take ownership of the restored savepoint or checkpoint, and delete it once it is no longer needed.
     #[arg(long)]
     claim: bool,
 }

@@ -19,11 +19,15 @@ const FILE: &str = "security.rest.users";
 /// What `streamkeeper user` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Roles, each with the rights of those before it:
-  see          look at jobs, events, logs and settings
+Each role includes the permissions of the previous one:
+  see          view jobs, events, logs and settings
   operate      run, stop and change jobs and tables
   administer   change configuration documents
-Passwords are asked for, or read from standard input; the file holds salted sums of them. JobManagers follow the file while they run.
+
+Passwords are prompted for or read from standard input, and stored as salted hashes. Running JobManagers \
+reload the file when it changes.
+
+Examples:
   streamkeeper user add ann --role operate --file users
   streamkeeper jobmanager --set security.rest.users=users")]
 pub(crate) struct UserArgs {
@@ -33,14 +37,14 @@ pub(crate) struct UserArgs {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Add a user, or give one another password or role.
+    /// Add a user, or change a user's password or role.
     Add {
-        /// The name; of a certificate, whom it is for: `CN=prometheus,O=Example`.
+        /// The user name, or a certificate's subject such as `CN=prometheus,O=Example`.
         name: String,
-        /// What the user may do.
+        /// The user's role.
         #[arg(long, value_name = "see|operate|administer", default_value = "see")]
         role: Role,
-        /// The user has a certificate with this name, and no password.
+        /// Authenticate the user by a client certificate with this subject, instead of a password.
         #[arg(long)]
         certificate: bool,
         #[command(flatten)]
@@ -48,12 +52,12 @@ enum Command {
     },
     /// Remove a user.
     Remove {
-        /// The name.
+        /// The user name.
         name: String,
         #[command(flatten)]
         place: Place,
     },
-    /// List the users with their roles.
+    /// List users and their roles.
     List {
         #[command(flatten)]
         place: Place,
@@ -62,10 +66,10 @@ enum Command {
 
 #[derive(Args, Debug)]
 struct Place {
-    /// The file of users (security.rest.users).
+    /// The users file [default: security.rest.users].
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Set a configuration key; may be repeated.
+    /// Set a configuration key. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
 }

@@ -17,18 +17,21 @@ use crate::output::screen;
     override_usage = Options::USAGE,
     after_help = "\
 Options:
-  -server HOSTS        host:port[,host:port…][/chroot]; otherwise the ZooKeeper of the cluster that the configuration names or that runs on this
-                       machine, or localhost:2181
+  -server HOSTS        Connect to host:port[,host:port…][/chroot]. Defaults to the ensemble of the
+                       configured or local cluster, else localhost:2181
   -client-configuration FILE
-                       settings of ZooKeeper's clients: zookeeper.client.secure=true for a port with TLS, zookeeper.ssl.*, and
-                       java.security.auth.login.config for a login by SASL. Those of the cluster's configuration count for its own servers
+                       Read client settings: zookeeper.client.secure=true and zookeeper.ssl.* for
+                       TLS, java.security.auth.login.config for SASL. The cluster's own settings
+                       apply to its ensemble
   -Dzookeeper.KEY=VALUE
-                       one such setting. $CLIENT_JVMFLAGS may have them, too, as for zkCli
-  -timeout MS          session timeout to ask for (30000)
-  -r                   take a read-only server as well
-  -waitforconnection   go on trying to connect until the timeout is over
+                       Set one client setting. Also read from $CLIENT_JVMFLAGS, as in zkCli
+  -timeout MS          The session timeout to request (30000)
+  -r                   Allow connecting to a read-only server
+  -waitforconnection   Retry connecting until the timeout expires
 
-Without a command, commands are read from the terminal or a pipe; `help` lists them. Examples:
+Without a command, reads commands from the terminal or a pipe; `help` lists them.
+
+Examples:
   streamkeeper zk ls -R /
   streamkeeper zk -server zk1:2181,zk2:2181/app get -s /config
   streamkeeper zk watch /config
@@ -36,10 +39,10 @@ Without a command, commands are read from the terminal or a pipe; `help` lists t
   streamkeeper zk backup --data-dir /var/lib/zookeeper /backups/monday
   streamkeeper zk -client-configuration client.properties backup --admin https://zk1:8080 /backups/tuesday
 
-Exit codes: 0 success, 1 the (last) command failed, 2 the options are wrong."
+Exit codes: 0 success, 1 the (last) command failed, 2 invalid options."
 )]
 pub(crate) struct ZkArgs {
-    /// Options and command.
+    /// The options and the command.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     words: Vec<String>,
 }

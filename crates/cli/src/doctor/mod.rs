@@ -42,22 +42,25 @@ use crate::output::print;
 /// What `streamkeeper doctor` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Without options it looks at the ZooKeeper and the cluster that the configuration names. Each finding says what was seen, why it
-matters, and what to change. Exit codes: 0 no error was found (there may be warnings), 1 one was, 2 it was asked wrongly.")]
+Without options, checks the configured ZooKeeper ensemble and cluster. Each finding states the problem, \
+why it matters, and how to fix it.
+
+Exit codes: 0 no errors (warnings are possible), 1 errors were found, 2 invalid options.")]
 pub(crate) struct DoctorArgs {
-    /// The ZooKeeper servers, all of them; otherwise those of the configuration, or of the JobManager.
+    /// All servers of the ZooKeeper ensemble [default: from the configuration or the JobManager].
     #[arg(long, value_name = "HOST:PORT,…")]
     zookeeper: Option<String>,
-    /// A JobManager's REST API; otherwise that of the configuration, or the leader that ZooKeeper names.
+    /// The JobManager's REST address [default: from the configuration, or the leader registered in
+    /// ZooKeeper].
     #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
     jobmanager: Option<String>,
-    /// Set a configuration key; may be repeated.
+    /// Set a configuration key. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Go through the list by which a cluster is closed to strangers: each line is ok, not ok, or cannot be told.
+    /// Run the security hardening checklist instead.
     #[arg(long)]
     security: bool,
-    /// Print JSON.
+    /// Print the output as JSON.
     #[arg(long)]
     json: bool,
 }

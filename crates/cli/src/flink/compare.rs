@@ -35,24 +35,26 @@ const FAILED: u8 = 3;
 /// What `streamkeeper compare` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Compares the final rows of each SELECT, and those of the query of each INSERT: nothing is written to tables. The order counts as far as an
-ORDER BY gives one. All tables must end.
+Compares the final rows of each SELECT and of each INSERT's query, and shows the first differences. \
+Nothing is written to tables. Row order matters only as far as ORDER BY defines it. All tables must be \
+bounded.
 
-Exit codes: 0 all rows are equal, 1 some differ, 2 the script or an option is wrong or cannot be compared, 3 one of the two has no result.")]
+Exit codes: 0 the results are equal, 1 they differ, 2 the script or options are invalid or not comparable, \
+3 one engine returned no result.")]
 pub(crate) struct CompareArgs {
-    /// File with SQL statements; `-` reads standard input.
+    /// Read SQL from a file, or from standard input with `-`.
     #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present = "execute")]
     file: Option<PathBuf>,
-    /// SQL statements.
+    /// The SQL statements to run.
     #[arg(short, long, value_name = "STATEMENT", allow_hyphen_values = true)]
     execute: Option<String>,
-    /// The SQL Gateway of the Flink cluster, as http://HOST:PORT.
+    /// The Flink cluster's SQL Gateway, as http://HOST:PORT.
     #[arg(long, value_name = "URL")]
     target: String,
-    /// Set a configuration key, here and there; may be repeated.
+    /// Set a configuration key in both engines. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Subtasks per task, here and there: short for --set parallelism.default=N.
+    /// The parallelism in both engines. Short for --set parallelism.default=N.
     #[arg(short, long, value_name = "N")]
     parallelism: Option<u16>,
 }

@@ -24,24 +24,26 @@ const MAX_PRINTED: usize = 16_384;
 /// What `streamkeeper events` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Each JobManager keeps a journal of what it did and saw; the one that is asked asks the others, and merges them by time. What a
-JobManager saw that is gone now is not there: its file is on its host (env.log.dir, jobmanager-N.events.jsonl).
+Each JobManager records its own events. The JobManager that receives the request merges the events of all \
+running JobManagers by time. The events of a stopped JobManager remain on its host, in \
+jobmanager-N.events.jsonl under env.log.dir.
 
 Examples:
   streamkeeper events
   streamkeeper events 26b91b04 --since 2h
   streamkeeper events --follow --json")]
 pub(crate) struct EventsArgs {
-    /// Only events of this job: its id, or as many of its first digits as tell it from others.
+    /// Show only this job's events. Takes a job ID or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: Option<String>,
-    /// Go on printing what happens.
+    /// Keep printing new events.
     #[arg(short, long)]
     follow: bool,
-    /// Not before this: 90s, 15m, 2h or 3d ago, or a time in UTC such as 2026-11-25T01:30:00.
+    /// Show only events since this time: a duration such as 90s, 15m, 2h or 3d, or a UTC time such as
+    /// 2026-11-25T01:30:00.
     #[arg(long, value_name = "WHEN")]
     since: Option<String>,
-    /// The latest N.
+    /// Show the latest N events.
     #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
     limit: u32,
     #[command(flatten)]

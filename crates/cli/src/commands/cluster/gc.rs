@@ -22,17 +22,20 @@ const NEEDED: &str = "/v1/streamkeeper/needed-checkpoints";
 /// What `streamkeeper gc` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Looks through the checkpoint directories of the cluster's jobs, live or ended, and execution.checkpointing.dir, for what was left
-half written or was not deleted when a process was killed. Nothing is deleted without --yes. What a job's pointer names or may still
-need stays; so do checkpoints of runs that are not known, unless --lineage names them. To be run where the directories are.")]
+Scans execution.checkpointing.dir and the checkpoint directories of running and finished jobs for \
+incomplete or obsolete checkpoints that killed processes left behind. Run it on a host that can access \
+these directories.
+
+Nothing is deleted without --yes. Checkpoints that a job references or may still need are retained. So are \
+those of unknown runs, unless --lineage names them.")]
 pub(crate) struct GcArgs {
-    /// Delete the orphans.
+    /// Delete the orphaned checkpoints, instead of only listing them.
     #[arg(long)]
     yes: bool,
-    /// A checkpoint directory to look through as well; may be repeated.
+    /// Also scan this checkpoint directory. May be repeated.
     #[arg(long = "dir", value_name = "DIR")]
     directories: Vec<PathBuf>,
-    /// Take the checkpoints of this run for orphans although no job of the cluster is known to be of it; may be repeated.
+    /// Treat this run's checkpoints as orphaned, even though it belongs to no known job. May be repeated.
     #[arg(long = "lineage", value_name = "ID")]
     lineages: Vec<String>,
     #[command(flatten)]

@@ -20,17 +20,17 @@ use crate::output::results::grid::table;
 /// What `streamkeeper savepoint inspect` is asked to do.
 #[derive(Args, Debug)]
 pub(crate) struct InspectArgs {
-    /// The directory of a savepoint, a `chk-N` directory, or a checkpoint directory (its latest).
+    /// A savepoint directory, a `chk-N` directory, or a checkpoint directory (uses its latest checkpoint).
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Print JSON, which also has the parts of each state.
+    /// Print JSON, which also lists the parts of each state.
     #[arg(long)]
     json: bool,
-    /// Print the rows of an operator's state as CSV, or with --json an object a line. OPERATOR is its id or the beginning of it, or a part of
-    /// its task's name.
+    /// Print an operator's state as CSV, or as JSON lines with --json. OPERATOR is an operator ID, an ID
+    /// prefix, or part of the task's name.
     #[arg(long, value_name = "OPERATOR")]
     rows: Option<String>,
-    /// Which state, where the operator has several.
+    /// The state to print, if the operator has several.
     #[arg(long, value_name = "NAME", requires = "rows")]
     state: Option<String>,
 }

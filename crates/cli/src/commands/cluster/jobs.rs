@@ -21,7 +21,7 @@ use crate::output::print;
 pub(crate) struct ListArgs {
     #[command(flatten)]
     target: Target,
-    /// Only jobs that have not ended.
+    /// Show only jobs that have not ended.
     #[arg(short, long)]
     running: bool,
 }
@@ -29,7 +29,7 @@ pub(crate) struct ListArgs {
 /// The job that is meant.
 #[derive(Args, Debug)]
 pub(crate) struct JobArgs {
-    /// The job's id, or as many of its first digits as tell it from others.
+    /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
     #[command(flatten)]
@@ -236,12 +236,13 @@ fn under_way(checkpoint: &Value) -> Option<String> {
 /// What `streamkeeper cancel` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The command ends when the job has. Tasks that hang are left behind after task.cancellation.timeout (3 min); until then their slots are
-taken, and the command says what it waits for. Interrupting it changes nothing.")]
+Waits until the job has ended. Stuck tasks are abandoned after task.cancellation.timeout (3 min). Until \
+then they occupy their slots, and the command reports what it is waiting for. Interrupting the command \
+does not undo the cancellation.")]
 pub(crate) struct CancelArgs {
     #[command(flatten)]
     job: JobArgs,
-    /// Leave without waiting for the job's end.
+    /// Do not wait for the job to end.
     #[arg(short, long)]
     detached: bool,
 }

@@ -31,26 +31,26 @@ const LEADER: &str = "/jobmanager";
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  streamkeeper logs                                          the leading JobManager's log
-  streamkeeper logs taskmanager-339ea143 -n 20 --follow      a TaskManager's; the beginning of its id will do
-  streamkeeper logs 26b91b04                                 what the leader and all TaskManagers say of a job
-  streamkeeper logs taskmanager --stdout                     what jobs have printed there
-  streamkeeper logs --local -m HOST:PORT                     of the JobManager at this address, though it does not lead")]
+  streamkeeper logs                                       # the leading JobManager's log
+  streamkeeper logs taskmanager-339ea143 -n 20 --follow   # a TaskManager's log, by ID prefix
+  streamkeeper logs 26b91b04                              # one job's lines from all processes
+  streamkeeper logs taskmanager --stdout                  # the output of print sinks
+  streamkeeper logs --local -m HOST:PORT                  # a standby JobManager's log")]
 pub(crate) struct LogsArgs {
-    /// A TaskManager's id, or `jobmanager`; and a job's id, of which alone lines are shown. With a job alone, of all processes. The beginning
-    /// of an id is enough if it tells it from others.
+    /// A TaskManager ID or `jobmanager` selects the process; a job ID selects that job's lines. A job ID
+    /// alone searches all processes. Unique ID prefixes are accepted.
     #[arg(value_name = "TASKMANAGER|JOB", num_args = 0..=2)]
     of: Vec<String>,
-    /// The last N lines.
+    /// Show the last N lines.
     #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
     lines: usize,
-    /// Go on printing what is logged.
+    /// Keep printing new lines.
     #[arg(short, long)]
     follow: bool,
-    /// What was printed to standard output instead.
+    /// Show the process's standard output instead of its log.
     #[arg(long)]
     stdout: bool,
-    /// The log of the JobManager that is asked, whoever leads.
+    /// Show the log of the addressed JobManager, even if it is not the leader.
     #[arg(long)]
     local: bool,
     #[command(flatten)]

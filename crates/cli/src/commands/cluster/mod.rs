@@ -58,14 +58,14 @@ use streamkeeper_dataflow::config::Config;
 /// How a client finds the cluster.
 #[derive(Args, Debug)]
 pub(crate) struct Target {
-    /// The JobManager's REST API as host:port; otherwise that of the leader that ZooKeeper names
-    /// (`high-availability.zookeeper.quorum`), or `rest.address` and `rest.port`, or localhost:8081.
+    /// The JobManager's REST address [default: the leader registered in `high-availability.zookeeper.quorum`,
+    /// else `rest.address` and `rest.port`, else localhost:8081].
     #[arg(short = 'm', long = "jobmanager", value_name = "HOST:PORT")]
     pub(crate) jobmanager: Option<String>,
-    /// Set a configuration key; may be repeated.
+    /// Set a configuration key. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Print JSON.
+    /// Print the output as JSON.
     #[arg(long)]
     pub(crate) json: bool,
 }

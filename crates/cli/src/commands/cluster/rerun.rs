@@ -12,11 +12,11 @@ use crate::output::print;
 /// What `streamkeeper rerun` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The job's SQL is submitted again, and begins with the latest checkpoint that the job has left: no row is lost or computed twice. Without a
-checkpoint it begins as it did the first time. It is another job, with its own id. To change the SQL, use `streamkeeper run` with
---from-savepoint and the checkpoint, which `streamkeeper info` shows.")]
+Resubmits the job's SQL under a new job ID and restores its latest checkpoint, so no row is lost or \
+processed twice. Without a checkpoint, the job starts as it did originally. To change the SQL, use \
+`streamkeeper run --from-savepoint` with the checkpoint that `streamkeeper info` shows.")]
 pub(crate) struct RerunArgs {
-    /// The id of a job that has failed or was cancelled, or as many of its first digits as tell it from others.
+    /// The ID of a failed or cancelled job, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
     #[command(flatten)]

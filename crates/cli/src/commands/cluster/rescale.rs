@@ -20,17 +20,17 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// What `streamkeeper rescale` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The tasks pause behind a checkpoint and go on at the new parallelism. They keep in memory the state that stays with them and read
-only the rest from the checkpoint. It is the same job: no row is lost or computed twice. If there are not enough free slots, the
-job runs on as it is until there are.")]
+The tasks pause after a checkpoint and resume at the new parallelism. State that stays with a task remains \
+in memory; only the rest is read from the checkpoint. The job keeps its ID, and no row is lost or \
+processed twice. If there are too few free slots, the job runs unchanged until there are enough.")]
 pub(crate) struct RescaleArgs {
-    /// The job's id, or as many of its first digits as tell it from others.
+    /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
-    /// Subtasks per task.
+    /// The new parallelism.
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]
     parallelism: u32,
-    /// Leave without waiting until it is so.
+    /// Do not wait for the rescale to finish.
     #[arg(short, long)]
     detached: bool,
     #[command(flatten)]

@@ -17,19 +17,22 @@ use crate::doctor::examine;
 /// What `streamkeeper jobmanager` and `taskmanager` are asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Keys are Flink's. Those most often needed:
-  high-availability.zookeeper.quorum      ZooKeeper, as host:port,host:port
-  high-availability.cluster-id            several clusters in one ZooKeeper (/default)
-  execution.checkpointing.dir             where checkpoints are kept: a directory that all processes have
-  jobmanager.rpc.address, .rpc.port       where a JobManager is reached (localhost, 6123)
-  rest.port                               its REST API (8081); 0 takes a free port
-  sql.postgres.port                       where it speaks PostgreSQL's protocol (nowhere)
-  taskmanager.host, .data.port            where a TaskManager is reached by others (localhost, a free port)
-  taskmanager.numberOfTaskSlots           how many subtasks of a job it takes (the machine's cores)
-Keys are taken from streamkeeper.yaml (in this directory, or $STREAMKEEPER_CONF), then --set.
-The log goes to standard error; STREAMKEEPER_LOG sets its level (info). SIGTERM and SIGINT stop the process cleanly.")]
+Configuration keys are the same as in Flink. Common keys:
+  high-availability.zookeeper.quorum      ZooKeeper servers, as host:port,host:port
+  high-availability.cluster-id            separates clusters that share ZooKeeper (/default)
+  execution.checkpointing.dir             checkpoint directory, shared by all processes
+  jobmanager.rpc.address, .rpc.port       the JobManager's RPC address (localhost, 6123)
+  rest.port                               the REST API's port (8081); 0 picks a free port
+  sql.postgres.port                       the PostgreSQL protocol's port (disabled)
+  taskmanager.host, .data.port            the TaskManager's address (localhost, a free port)
+  taskmanager.numberOfTaskSlots           task slots per TaskManager (the number of cores)
+Keys are read from streamkeeper.yaml (in the current directory, or at $STREAMKEEPER_CONF), then from \
+--set.
+
+Logs go to standard error; STREAMKEEPER_LOG sets the level (info). SIGTERM and SIGINT shut the process \
+down gracefully.")]
 pub(crate) struct RoleArgs {
-    /// Set a configuration key; may be repeated.
+    /// Set a configuration key. May be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
 }
@@ -37,22 +40,27 @@ pub(crate) struct RoleArgs {
 /// What `streamkeeper standalone` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-A keeper (a ZooKeeper server), a JobManager, a TaskManager and the REST API in one process; all data is in one directory, and
-a restart goes on where the jobs were. With high-availability.zookeeper.quorum set, that ZooKeeper is used instead of a keeper.
-To survive the loss of a host, run the same command on three, with a directory that all of them have:
+Runs a ZooKeeper server, a JobManager, a TaskManager and the REST API in one process. All data is stored \
+in one directory, and jobs resume after a restart. If high-availability.zookeeper.quorum is set, that \
+ensemble replaces the embedded server.
+
+For high availability, run the same command on three hosts with a shared checkpoint directory:
   streamkeeper standalone --hosts a,b,c --set execution.checkpointing.dir=/mnt/checkpoints
-More TaskManagers can join: streamkeeper taskmanager --set high-availability.zookeeper.quorum=localhost:2181")]
+
+To add a TaskManager:
+  streamkeeper taskmanager --set high-availability.zookeeper.quorum=localhost:2181")]
 pub(crate) struct StandaloneArgs {
-    /// Directory for everything that is kept.
+    /// The directory for all persistent data.
     #[arg(long, value_name = "DIR", default_value = "streamkeeper-data")]
     data_dir: PathBuf,
-    /// Port of the keeper; 0 takes a free one.
+    /// The port of the embedded ZooKeeper server; 0 picks a free port.
     #[arg(long, value_name = "PORT", default_value_t = 2181)]
     zookeeper_port: u16,
-    /// All hosts of a cluster that survives the loss of one, by the names under which they reach each other: the same command runs on each.
+    /// The hosts of a highly available cluster, by the names that they use to reach each other. Run the same
+    /// command on each.
     #[arg(long, value_name = "HOST,HOST,HOST", value_delimiter = ',')]
     hosts: Vec<String>,
-    /// Which of the hosts this one is, where its addresses do not tell.
+    /// This host's name in --hosts, if it cannot be detected from its addresses.
     #[arg(long, value_name = "HOST", requires = "hosts")]
     host: Option<String>,
     #[command(flatten)]

@@ -23,8 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "\
-The savepoint is a directory of its own, DIR/savepoint-<job>-<random>: it can be copied, moved, and given to
-`streamkeeper run --from-savepoint`. The job runs on, and what it has written since its last checkpoint is not committed by it."
+A savepoint is a self-contained directory, DIR/savepoint-<job>-<random>. It can be copied, moved, and \
+restored with `streamkeeper run --from-savepoint`. The job keeps running, and the savepoint does not \
+commit output written since the last checkpoint."
 )]
 pub(crate) struct SavepointArgs {
     #[command(subcommand)]
@@ -35,7 +36,7 @@ pub(crate) struct SavepointArgs {
 
 #[derive(Subcommand, Debug)]
 enum SavepointCommand {
-    /// Show what a savepoint or checkpoint consists of.
+    /// Show the contents of a savepoint or checkpoint.
     Inspect(InspectArgs),
     /// Delete a savepoint.
     Dispose(DisposeArgs),
@@ -43,10 +44,10 @@ enum SavepointCommand {
 
 #[derive(Args, Debug)]
 struct TakeArgs {
-    /// The job's id, or as many of its first digits as tell it from others.
+    /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", required = true, value_parser = super::job_ids::beginning)]
     job: Option<String>,
-    /// Directory for the savepoint; otherwise execution.checkpointing.savepoint-dir of the job.
+    /// The directory for the savepoint [default: the job's execution.checkpointing.savepoint-dir].
     #[arg(value_name = "DIR")]
     directory: Option<PathBuf>,
     #[command(flatten)]
@@ -65,20 +66,22 @@ struct DisposeArgs {
 /// What `streamkeeper stop` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Sources read nothing more, all that was written is committed, and the job has FINISHED. `streamkeeper run --from-savepoint` goes on
-exactly there. With --drain event time comes to its end first: windows emit what they hold, and a job that goes on takes what comes
-later for late; so drain only what is not to go on.")]
+The sources stop reading, all output is committed, and the job ends as FINISHED. `streamkeeper run \
+--from-savepoint` resumes exactly there.
+
+With --drain, all event-time windows fire first, and a resumed job treats later rows as late. Drain only a \
+job that you will not resume.")]
 pub(crate) struct StopArgs {
-    /// The job's id, or as many of its first digits as tell it from others.
+    /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
-    /// Take a savepoint. This is always done; the flag says it aloud.
+    /// Take a savepoint. This is always done, so the flag has no effect.
     #[arg(long)]
     savepoint: bool,
-    /// Directory for the savepoint; otherwise execution.checkpointing.savepoint-dir of the job.
+    /// The directory for the savepoint [default: the job's execution.checkpointing.savepoint-dir].
     #[arg(short = 'p', long, value_name = "DIR", alias = "savepointPath")]
     savepoint_path: Option<PathBuf>,
-    /// Let event time come to its end first.
+    /// Advance the watermark to the end of event time before stopping.
     #[arg(short, long)]
     drain: bool,
     #[command(flatten)]
@@ -88,7 +91,7 @@ pub(crate) struct StopArgs {
 /// What `streamkeeper checkpoint` is asked to do.
 #[derive(Args, Debug)]
 pub(crate) struct CheckpointArgs {
-    /// The job's id, or as many of its first digits as tell it from others.
+    /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
     #[command(flatten)]

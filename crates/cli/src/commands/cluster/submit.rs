@@ -44,34 +44,38 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// What `streamkeeper run` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Each INSERT or statement set of the script is a job. Tables and views that are not TEMPORARY are kept by the cluster, for later
-scripts as well. Without --detached the command shows what the jobs print, and ends when they have ended, with exit
-code 1 if one has not finished; interrupting it leaves them running. With --job-id, submitting again does no harm.
+Each INSERT or statement set is a job. Tables and views that are not TEMPORARY are stored in the cluster's \
+catalog. With --job-id, submission is idempotent.
 
-With --target the script goes to a Flink cluster, SELECTs too. What only Streamkeeper knows is left out with a warning, or refused.")]
+Without --detached, the command shows the jobs' printed output and waits for them. It exits with code 1 if \
+a job fails or is cancelled. Interrupting it leaves the jobs running.
+
+With --target, the script runs on a Flink cluster and may contain SELECTs. Streamkeeper extensions are \
+omitted with a warning, or rejected.")]
 pub(crate) struct RunArgs {
-    /// File with SQL statements; `-` reads standard input.
+    /// Read SQL from a file, or from standard input with `-`.
     #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present = "execute")]
     file: Option<PathBuf>,
-    /// SQL statements.
+    /// The SQL statements to run.
     #[arg(short, long, value_name = "STATEMENT")]
     execute: Option<String>,
-    /// Subtasks per task: short for --set parallelism.default=N.
+    /// The default parallelism. Short for --set parallelism.default=N.
     #[arg(short, long, value_name = "N")]
     parallelism: Option<u16>,
-    /// Submit and leave.
+    /// Exit after submitting, without waiting for the jobs.
     #[arg(short, long)]
     detached: bool,
-    /// The id of the job, of a script with one: 32 hexadecimal digits.
+    /// The job ID to assign, as 32 hexadecimal digits. Requires a script with one job.
     #[arg(long, value_name = "ID", value_parser = super::job_ids::whole)]
     job_id: Option<String>,
-    /// Begin with a savepoint or a job's checkpoint: its directory. For a script with one job.
+    /// Restore from this savepoint or checkpoint directory. Requires a script with one job.
     #[arg(short = 's', long, value_name = "PATH")]
     from_savepoint: Option<PathBuf>,
-    /// Submit to a Flink cluster instead: its SQL Gateway, as http://HOST:PORT. Then -m is Flink's JobManager, to be asked why a job failed.
+    /// Submit to the Flink SQL Gateway at http://HOST:PORT instead. -m then names Flink's JobManager, which
+    /// is queried for failure causes.
     #[arg(long = "target", value_name = "URL", conflicts_with = "job_id")]
     gateway: Option<String>,
-    /// With --target, the form of a SELECT's rows: a table at a terminal, and the print connector's lines elsewhere, if nothing is said.
+    /// The output format for query results with --target [default: table on a terminal, changelog otherwise].
     #[arg(long, value_name = "FORMAT", requires = "gateway", conflicts_with = "json")]
     format: Option<Format>,
     #[command(flatten)]

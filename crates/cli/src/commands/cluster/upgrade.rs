@@ -29,32 +29,33 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// What `streamkeeper upgrade` is asked to do.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The new version is planned first, and its operators must find their state in the job's latest checkpoint: what is refused stops nothing. Then a
-savepoint is taken, to go back to, and the job goes on with the new version: the same job, nothing lost and nothing twice. When the new version fails
-before its first checkpoint, the old one goes on, and this ends with exit code 1.")]
+The new version is first planned and checked against the job's latest checkpoint; a rejected upgrade does \
+not affect the job. Then a savepoint is taken for rollback, and the job continues with the new version. It \
+keeps its ID, and no row is lost or processed twice. If the new version fails before its first checkpoint, \
+the old version resumes and the command exits with code 1.")]
 pub(crate) struct UpgradeArgs {
-    /// The job's id, or as many of its first digits as tell it from others.
+    /// The job ID, or a unique prefix.
     #[arg(value_name = "JOB", value_parser = super::job_ids::beginning)]
     job: String,
-    /// File with SQL statements, of which one is a job; `-` reads standard input.
+    /// Read the new SQL from a file, or from standard input with `-`. It must define exactly one job.
     #[arg(short, long, value_name = "FILE", conflicts_with = "execute", required_unless_present = "execute")]
     file: Option<PathBuf>,
-    /// SQL statements.
+    /// The new SQL statements.
     #[arg(short, long, value_name = "STATEMENT")]
     execute: Option<String>,
-    /// Subtasks per task; otherwise as many as before.
+    /// The new parallelism [default: unchanged].
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=32_768))]
     parallelism: Option<u32>,
-    /// Directory for the savepoint; otherwise execution.checkpointing.savepoint-dir of the job.
+    /// The directory for the savepoint [default: the job's execution.checkpointing.savepoint-dir].
     #[arg(long, value_name = "DIR")]
     savepoint_dir: Option<PathBuf>,
-    /// Drop the state of operators that the new version does not have, instead of refusing.
+    /// Discard the state of operators that the new version lacks, instead of failing.
     #[arg(short = 'n', long)]
     allow_non_restored_state: bool,
-    /// Say which state would be kept and which lost, and change nothing.
+    /// Show which state would be kept or discarded, without changing the job.
     #[arg(long, conflicts_with = "detached")]
     dry_run: bool,
-    /// Leave without waiting until it is so.
+    /// Do not wait for the upgrade to finish.
     #[arg(short, long)]
     detached: bool,
     #[command(flatten)]

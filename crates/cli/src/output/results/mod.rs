@@ -37,20 +37,20 @@ const CHART_WIDTH: usize = 100;
 /// The form of a query's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// A table with names; of input that never ends, each change with its kind.
+    /// A table with column names. For unbounded input, each change with its row kind.
     Table,
-    /// Comma-separated values below their names.
+    /// Comma-separated values with a header.
     Csv,
-    /// The same for Excel where numbers have a decimal comma: with ;, 1234,5 and a byte order mark.
+    /// CSV for Excel in decimal-comma locales: semicolons, 1234,5 and a byte order mark.
     ExcelCsv,
-    /// A JSON object per line.
+    /// One JSON object per line.
     Json,
-    /// Each change as the print connector writes it: +I[1, a].
+    /// Each change in the print connector's format: +I[1, a].
     Changelog,
     /// Values with tabs between them, below their names.
     #[value(skip)]
     Tsv,
-    /// A bar for each number, drawn with characters.
+    /// A text bar chart.
     Chart,
     /// A drawing: bars, or lines if there are times.
     #[value(skip)]
@@ -58,7 +58,7 @@ pub(crate) enum Format {
     /// The drawing in a web page.
     #[value(skip)]
     Html,
-    /// A stream of Arrow's record batches, for other programs. Rows that may be taken back of input that never ends have their kind in a column op.
+    /// An Arrow IPC stream. Updating results of unbounded input have their row kind in a column named op.
     Arrow,
     /// An Arrow file, which is also called Feather.
     #[value(skip)]

@@ -14,11 +14,11 @@ use crate::output::print;
 /// Which alerts, and why.
 #[derive(Args, Debug)]
 pub(super) struct ActArgs {
-    /// Only alerts of this rule; without it, all.
+    /// Select only the alerts of this rule [default: all rules].
     rule: Option<String>,
-    /// Only those about this: a job's id, a server, a TaskManager, or the beginning of it.
+    /// Select only the alerts about this job ID, server or TaskManager. A prefix is enough.
     subject: Option<String>,
-    /// What others should know of it.
+    /// A comment to show with the alerts.
     #[arg(long, value_name = "TEXT")]
     comment: Option<String>,
     #[command(flatten)]
@@ -29,9 +29,9 @@ pub(super) struct ActArgs {
 #[command(after_help = "\
 Examples:
   streamkeeper alerts silence taskmanager-lost --for '2 h' --comment 'new disks'
-  streamkeeper alerts silence taskmanager-lost --for '0 s'       # ends it")]
+  streamkeeper alerts silence taskmanager-lost --for '0 s'       # end the silence")]
 pub(super) struct SilenceArgs {
-    /// For how long, such as `2 h`; `0 s` ends the silence.
+    /// The duration, such as `2 h`; `0 s` ends the silence.
     #[arg(long = "for", value_name = "TIME")]
     time: String,
     #[command(flatten)]

@@ -26,7 +26,7 @@ const PATH: &str = "/v1/streamkeeper/alerts";
 pub(crate) struct AlertsArgs {
     #[command(subcommand)]
     command: Option<AlertsCommand>,
-    /// Show as well what only follows from something else.
+    /// Also show alerts that are a consequence of another alert.
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -35,23 +35,23 @@ pub(crate) struct AlertsArgs {
 
 #[derive(Subcommand, Debug)]
 enum AlertsCommand {
-    /// List alerts that last, the rules, and who is told.
+    /// List active alerts, rules and receivers.
     List {
         #[command(flatten)]
         target: Target,
     },
-    /// Change a rule or a receiver, or replace all settings by a file.
+    /// Change a rule or a receiver, or replace all settings from a file.
     Set(Box<SetArgs>),
-    /// Say that you see to alerts: they are told again only when they have ended.
+    /// Acknowledge alerts, which stops notifications until they are resolved.
     #[command(visible_alias = "ack")]
     Acknowledge(ActArgs),
-    /// Have nobody told of alerts for a time, such as while machines are exchanged.
+    /// Silence alerts for a period, such as during maintenance.
     Silence(SilenceArgs),
-    /// End alerts whose cause is mended. One that is not comes back.
+    /// Resolve alerts whose cause is fixed. An alert fires again if its cause persists.
     Resolve(ActArgs),
-    /// Send a message that tells of nothing, and say what came of it.
+    /// Send a test notification and report the result.
     Test {
-        /// Only to this receiver.
+        /// Send only to this receiver.
         receiver: Option<String>,
         #[command(flatten)]
         target: Target,
@@ -69,75 +69,76 @@ Examples:
       --user cluster --password-file /etc/streamkeeper/smtp-password
   streamkeeper alerts set siren --severity error --command /usr/local/bin/siren --loud
   streamkeeper alerts set chat --remove
-Files that are named here are read by the JobManagers, on their hosts.")]
+File paths refer to the hosts of the JobManagers, which read the files.")]
 struct SetArgs {
-    /// A rule, as `streamkeeper alerts` lists them; or a receiver, with what it is.
+    /// The name of a rule, as listed by `streamkeeper alerts`, or of a receiver.
     #[arg(required_unless_present_any = ["file", "repeat", "settle"])]
     name: Option<String>,
-    /// Of a rule: from which value on it fires.
+    /// The value at which the rule fires.
     #[arg(long, value_name = "N")]
     threshold: Option<f64>,
-    /// Of a rule: how long the condition must hold, or within which time it counts, such as `5 min`.
+    /// How long the rule's condition must hold, or the window in which it counts events, such as `5 min`.
     #[arg(long = "for", value_name = "TIME")]
     time: Option<String>,
-    /// Of a rule: it does not count any more.
+    /// Disable the rule.
     #[arg(long)]
     off: bool,
-    /// Of a rule: it counts again.
+    /// Enable the rule.
     #[arg(long, conflicts_with = "off")]
     on: bool,
-    /// Of a rule: all is as it comes.
+    /// Reset the rule to its defaults.
     #[arg(long, conflicts_with_all = ["off", "on", "threshold", "time"])]
     reset: bool,
-    /// A receiver that takes messages by HTTP.
+    /// Send notifications to this webhook URL.
     #[arg(long, value_name = "URL", group = "receiver")]
     webhook: Option<String>,
-    /// The same, whose address is a secret: a file with it.
+    /// Read a secret webhook URL from this file.
     #[arg(long, value_name = "FILE", group = "receiver")]
     webhook_file: Option<PathBuf>,
-    /// What the webhook understands.
+    /// The webhook's payload format.
     #[arg(long, value_enum)]
     shape: Option<Shape>,
-    /// A file with PagerDuty's routing key, or with a token for any other webhook.
+    /// Read the PagerDuty routing key, or the token for another webhook, from this file.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// A receiver that gets mail; may be repeated.
+    /// Send notifications to this email address. May be repeated.
     #[arg(long, value_name = "ADDRESS", group = "receiver", requires_all = ["server", "from"])]
     email: Vec<String>,
-    /// The mail server.
+    /// The SMTP server.
     #[arg(long, value_name = "HOST:PORT")]
     server: Option<String>,
-    /// The mail's sender.
+    /// The sender's email address.
     #[arg(long, value_name = "ADDRESS")]
     from: Option<String>,
-    /// How the connection to the mail server is encrypted: after STARTTLS, unless given.
+    /// The encryption of the SMTP connection [default: starttls].
     #[arg(long, value_enum)]
     tls: Option<Tls>,
-    /// Who logs in at the mail server.
+    /// The user name for SMTP authentication.
     #[arg(long, value_name = "NAME", requires = "password_file")]
     user: Option<String>,
-    /// A file with the password.
+    /// Read the SMTP password from this file.
     #[arg(long, value_name = "FILE", requires = "user")]
     password_file: Option<PathBuf>,
-    /// A file in PEM of the authorities that are trusted at the receiver's server, in place of the system's.
+    /// Verify the receiver's server with the CA certificates in this PEM file, instead of the system's.
     #[arg(long, value_name = "FILE")]
     authorities: Option<PathBuf>,
-    /// Of a receiver: only what is at least so bad.
+    /// The minimum severity that the receiver is notified of.
     #[arg(long, value_enum)]
     severity: Option<Severity>,
-    /// A receiver that is a program, by its absolute path, and its arguments: all that follows.
+    /// Run this program for each notification. Takes an absolute path; all remaining arguments are passed to
+    /// it.
     #[arg(long, value_name = "PROGRAM", num_args = 1.., allow_hyphen_values = true, group = "receiver")]
     command: Vec<String>,
-    /// The receiver is told no more.
+    /// Remove the receiver.
     #[arg(long, conflicts_with = "receiver")]
     remove: bool,
-    /// How often an alert that lasts is told again; `0 s`: never.
+    /// The interval between repeated notifications for an active alert; `0 s` disables them.
     #[arg(long, value_name = "TIME")]
     repeat: Option<String>,
-    /// How long all must be well before an alert has ended.
+    /// How long a condition must stay clear before its alert is resolved.
     #[arg(long, value_name = "TIME")]
     settle: Option<String>,
-    /// Replace all settings by this JSON; `-` is standard input.
+    /// Replace all settings with this JSON file, or with standard input for `-`.
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["name", "repeat", "settle"])]
     file: Option<PathBuf>,
     #[command(flatten)]
