@@ -6,10 +6,10 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Assignment, Poll};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 const ROWS: u64 = 4_000_000;
 

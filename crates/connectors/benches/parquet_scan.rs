@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::infer::infer_table;
 use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Assignment, Poll};
+use streamkeeper_formats::infer::infer_table;
 
 /// CPU time of this thread; where the system does not tell, the time since `start`.
 fn cpu_time(start: Instant) -> Duration {

@@ -8,7 +8,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 
-use crate::connector::{Connector, SinkConnector};
+use crate::api::connector::{Connector, SinkConnector};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     sink: Some(SinkConnector::new(|_, _, _| Ok((Arc::new(Blackhole), "blackhole".into())))),

@@ -1,73 +1,22 @@
-//! Catalogs that somebody else keeps: what is behind the option `'type'` of `CREATE CATALOG`.
-//!
-//! Invariant: a table of such a catalog is told as a table of a connector, with all that is needed to reach it. So a job is planned without the
-//! catalog, and the same in each process, whatever has become of the table since.
+//! External catalogs: opens the catalog that the option `'type'` of `CREATE CATALOG` names.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::connector::Given;
-use crate::error::ConnectorError;
-use crate::schema::Field;
-use crate::{iceberg, jdbc};
+use streamkeeper_types::ConnectorError;
+
+use crate::api::catalog::only_options;
+pub use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
+use crate::api::connector::Given;
 
 /// The type of a catalog that a session keeps by itself.
 pub const IN_MEMORY: &str = "generic_in_memory";
-
-/// A table of such a catalog.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct ExternalTable {
-    /// Its columns, each with its comment.
-    pub columns: Vec<(Field, Option<String>)>,
-    /// The columns of its primary key.
-    pub primary_key: Vec<String>,
-    /// `PARTITIONED BY`.
-    pub partition_keys: Vec<String>,
-    /// `COMMENT`.
-    pub comment: Option<String>,
-    /// Its `WITH` clause.
-    pub options: Given,
-}
-
-/// What a statement does to a database of such a catalog.
-#[derive(Debug, Clone, Copy)]
-#[allow(missing_docs, reason = "the statements of these names")]
-pub enum Change<'a> {
-    CreateDatabase { comment: Option<&'a str>, options: &'a [(String, String)] },
-    DropDatabase,
-    CreateTable { name: &'a str, table: &'a ExternalTable },
-    DropTable { name: &'a str },
-    AlterOptions { name: &'a str, set: &'a [(String, String)], reset: &'a [String] },
-}
-
-/// Databases and tables outside of the session. Each call asks whoever keeps them, and fails when that one cannot be reached or refuses.
-#[allow(clippy::missing_errors_doc, reason = "see above")]
-pub trait ExternalCatalog: Send + Sync {
-    /// The database that `USE CATALOG` leads to.
-    fn default_database(&self) -> &str;
-
-    /// The names of its databases.
-    fn databases(&self) -> Result<Vec<String>, ConnectorError>;
-
-    /// Whether there is such a database.
-    fn has_database(&self, database: &str) -> Result<bool, ConnectorError> {
-        Ok(self.databases()?.iter().any(|known| known == database))
-    }
-
-    /// The names of the tables of a database; of one that is not there, none.
-    fn tables(&self, database: &str) -> Result<Vec<String>, ConnectorError>;
-
-    /// A table as it is now, if there is one.
-    fn table(&self, database: &str, name: &str) -> Result<Option<ExternalTable>, ConnectorError>;
-
-    /// Makes a change, at once.
-    fn change(&self, database: &str, change: Change<'_>) -> Result<(), ConnectorError>;
-}
 
 /// The catalog of these options; `None`: it is [in memory](IN_MEMORY). Relative paths are relative to `base_dir`.
 ///
 /// # Errors
 /// When there is no such type, an option is wrong, or the catalog cannot be reached.
+#[cfg_attr(not(feature = "iceberg"), expect(unused_variables, reason = "only Iceberg has paths"))]
 pub fn open(
     name: &str,
     options: &Given,
@@ -77,8 +26,14 @@ pub fn open(
     let wrong = |why: String| Err(ConnectorError::invalid(why));
     match options.get("type").map(|kind| kind.to_ascii_lowercase()).as_deref() {
         Some(IN_MEMORY) => only_options(options, &["default-database"]).map(|()| None),
-        Some("iceberg") => iceberg::open_catalog(name, options, base_dir).map(Some),
-        Some("jdbc") => jdbc::open_catalog(options).map(Some),
+#[cfg(not(feature = "iceberg"))]
+Some("iceberg") => Err(crate::registry::feature_disabled(format_args!("the type 'iceberg' of catalog `{name}`"), "iceberg")),
+#[cfg(feature = "iceberg")]
+        Some("iceberg") => crate::iceberg::open_catalog(name, options, base_dir).map(Some),
+#[cfg(not(feature = "db"))]
+Some("jdbc") => Err(crate::registry::feature_disabled(format_args!("the type 'jdbc' of catalog `{name}`"), "db")),
+#[cfg(feature = "db")]
+        Some("jdbc") => crate::db::jdbc::open_catalog(options).map(Some),
         Some("hive") => wrong(
             "'type' = 'hive' is not supported: a Hive metastore is not spoken to. Tables that are not TEMPORARY are kept by a cluster, in \
              `default_catalog`; the files of a Hive table are read with 'connector' = 'filesystem'; Iceberg's tables with 'type' = 'iceberg' \
@@ -87,17 +42,5 @@ pub fn open(
         ),
         Some(other) => wrong(format!("there is no catalog of 'type' = '{other}'; there are {types}")),
         None => wrong(format!("the option 'type' is missing; there are {types}")),
-    }
-}
-
-/// Refuses options but for these, and those that every catalog has.
-pub(crate) fn only_options(options: &Given, known: &[&str]) -> Result<(), ConnectorError> {
-    let is_known = |name: &str| matches!(name, "type" | "property-version") || known.contains(&name);
-    match options.keys().find(|name| !is_known(name)) {
-        None => Ok(()),
-        Some(name) => Err(ConnectorError::invalid(format!(
-            "the option '{name}' is not supported; supported are: {}",
-            known.join(", ")
-        ))),
     }
 }

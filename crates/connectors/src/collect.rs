@@ -14,7 +14,7 @@ use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 /// Takes the rows of a query, from all subtasks of its sink at once.
 pub trait RowConsumer: Send + Sync {
     /// Takes a batch of the query's columns. Behind them a changelog has the row kind, in a column named
-    /// [`ROW_KIND_COLUMN`](crate::table::ROW_KIND_COLUMN). It may block for as long as the job is to wait.
+    /// [`ROW_KIND_COLUMN`](streamkeeper_types::row_kind::ROW_KIND_COLUMN). It may block for as long as the job is to wait.
     ///
     /// # Errors
     /// When the rows cannot be taken; the job fails.

@@ -1,52 +1,85 @@
-//! What a job reads from and writes to: connectors (filesystem, datagen, print, blackhole, zookeeper) and formats (csv, json,
-//! raw), the types that describe their rows ([`schema`]), and structs as rows ([`record`]).
+//! Streamkeeper's sources and sinks, and the interface for writing new ones.
 //!
-//! [`table`] is the door for a planner: it makes a source, a sink or something to look up in ([`lookup`]) of a
-//! table's definition. Behind it stand the
-//! connectors, which are in one list ([`connector`]), the formats, and the text forms of values that they share. [`collect`] gives a query's rows to whoever asked for
-//! them, [`encode`] makes text of rows, and [`decode`] rows of text. [`catalog`] has the catalogs that others keep.
-pub mod bitmap;
+//! | connectors | Cargo feature |
+//! |---|---|
+//! | `filesystem`, `zookeeper`, `elasticsearch`, `opensearch` | always included |
+//! | `datagen`, `faker`, `print`, `blackhole` | always included |
+//! | `kafka`, `upsert-kafka` | `kafka` |
+//! | `jdbc` and its catalog, `postgres-cdc`, `mysql-cdc` | `db` |
+//! | `iceberg` and its catalog | `iceberg` |
+//! | workbooks, read by `filesystem` | `xlsx` |
+//!
+//! All features are on by default. A table that needs a disabled feature fails with an error that names it.
+//!
+//! - [`table`]: the planner's entry point. Creates a source, a sink or a [`lookup`] source from a table definition
+//! - [`connector`]: defines and registers a connector
+//! - [`catalog`]: external catalogs
+//! - [`collect`]: a sink that passes the rows of a query to its caller
+//! - [`openai`]: the client for model inference
+//! - [`FileSource`], [`zookeeper`], `kafka`: typed sources and sinks for the DataStream API
+//!
+//! Data types are in [`streamkeeper_types`] and formats in [`streamkeeper_formats`]. Their modules that a
+//! connector needs are re-exported here.
+
+mod api;
 mod blackhole;
 pub mod catalog;
-mod cdc;
 pub mod collect;
+mod column_types;
 pub mod connector;
-mod databases;
 mod datagen;
-pub mod date_format;
-pub mod declared;
-pub mod decode;
+#[cfg(feature = "db")]
+mod db;
 mod elasticsearch;
-pub mod encode;
-mod error;
 mod faker;
 mod filesystem;
-pub mod filter;
-mod formats;
+#[cfg(feature = "iceberg")]
 mod iceberg;
-pub mod infer;
-mod jdbc;
+#[cfg(feature = "kafka")]
 pub mod kafka;
-pub mod lookup;
-mod mysql;
-mod mysql_cdc;
 pub mod openai;
-pub mod options;
 mod pace;
-mod postgres;
-mod postgres_cdc;
 mod print;
-pub mod record;
+mod registry;
 mod reloaded;
-pub mod schema;
 mod split_queue;
 pub mod table;
-mod text;
-pub mod warnings;
-mod workbook;
-pub mod zone;
+mod tls;
 pub mod zookeeper;
 
-pub use error::ConnectorError;
+pub use api::lookup;
+#[cfg(feature = "db")]
+pub use db::postgres::cdc::unread as slots;
 pub use filesystem::lines::FileSource;
-pub use postgres_cdc::unread as slots;
+pub use streamkeeper_formats::{declared, options, warnings};
+pub use streamkeeper_types::{ConnectorError, filter, record, schema, zone};
+
+#[doc(hidden)]
+#[deprecated(note = "use `streamkeeper_types::bitmap`")]
+pub mod bitmap {
+    pub use streamkeeper_types::bitmap::*;
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `streamkeeper_types::date_format`")]
+pub mod date_format {
+    pub use streamkeeper_types::date_format::*;
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `streamkeeper_formats::decode`")]
+pub mod decode {
+    pub use streamkeeper_formats::decode::*;
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `streamkeeper_formats::encode`")]
+pub mod encode {
+    pub use streamkeeper_formats::encode::*;
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `streamkeeper_formats::infer`")]
+pub mod infer {
+    pub use streamkeeper_formats::infer::*;
+}

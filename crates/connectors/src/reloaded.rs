@@ -20,12 +20,14 @@ use streamkeeper_dataflow::source::{Assignment, Poll, Source};
 use streamkeeper_dataflow::spill::memory::{MemoryShare, table_bytes};
 use streamkeeper_dataflow::time::{Clock, SystemClock};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::declared::{Declared, ignored, needless, only, text};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
 
-use crate::declared::{Declared, ignored, needless, only, text};
-use crate::error::ConnectorError;
-use crate::lookup::{LookupSource, LookupTable};
-use crate::options::Options;
-use crate::table::{ROW_KIND_COLUMN, ScanRequest, TableDescriptor, create_source};
+use crate::api::connector::Connector;
+use crate::api::lookup::{LookupSource, LookupTable};
+use crate::api::table::{ScanRequest, TableDescriptor};
 
 pub(crate) const RELOAD: &str = "lookup.full-cache.periodic-reload.interval";
 
@@ -35,7 +37,7 @@ const BATCH_BYTES: usize = 1 << 20;
 /// What the allocator takes for each row beside its bytes.
 const ROW_OVERHEAD_BYTES: usize = 16;
 
-/// For connectors with [`Lookup::Reads`](crate::connector::Lookup::Reads). A copy of the whole table does all that the ignored ones are for.
+/// For connectors with [`Lookup::Reads`](crate::api::connector::Lookup::Reads). A copy of the whole table does all that the ignored ones are for.
 pub(crate) const OPTIONS: &[Declared] = &[
     text(RELOAD, "10 s", "how often a table that is looked up in is read anew"),
     only("lookup.cache", "FULL"),
@@ -61,10 +63,14 @@ pub(crate) struct Reloaded {
 }
 
 impl Reloaded {
-    pub(crate) fn new(table: &TableDescriptor, request: &ScanRequest) -> Result<Self, ConnectorError> {
+    pub(crate) fn new(
+        connector: &Connector,
+        table: &TableDescriptor,
+        request: &ScanRequest,
+    ) -> Result<Self, ConnectorError> {
         let interval =
             Options::new(&table.name, "", &table.options).duration(RELOAD, Duration::from_secs(10))?;
-        let source = create_source(table, request)?.source;
+        let source = connector.create_source(table, request)?.source;
         if !source.is_bounded() {
             return Err(ConnectorError::invalid(format!(
                 "table `{}` has no end, so that it cannot be looked up in",

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int8Array, Int16Array, Int32Array, Int64Array, RecordBatch, StringArray};
-use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_pg_catalog::Type;
 use streamkeeper_sql::operators::materialized_table::{Reader, Shape};
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::error::{Result, of_message};
 use crate::lexer::{Cursor, Kind, Token};

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use arrow::array::RecordBatch;
 use streamkeeper_connectors::collect::RowConsumer;
-use streamkeeper_connectors::schema::{DataType, Field};
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql::config::RUNTIME_MODE;
@@ -19,6 +18,7 @@ use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::parser::{Statement, parse_query};
 use streamkeeper_sql::planning::bounded;
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_types::schema::{DataType, Field};
 
 use crate::engine::Engine;
 use crate::error::{Result, error, of_message, of_sql};

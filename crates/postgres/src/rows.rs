@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, StringArray};
-use streamkeeper_connectors::schema::{DataType, Field, to_arrow_schema};
 use streamkeeper_pg_catalog::{Type, Value};
 use streamkeeper_sql::zone::Zone;
+use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
 
 use crate::error::{Error, Result, error};
 use crate::query::{Interrupt, Running};

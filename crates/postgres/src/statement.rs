@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_pg_catalog::{self as catalog, Reads, Type};
 use streamkeeper_sql::catalog::{DEFAULT_CATALOG, DatabasePath};
 use streamkeeper_sql::zone::Zone;
+use streamkeeper_types::schema::Field;
 
 use crate::command::{self, Command};
 use crate::engine::Engine;

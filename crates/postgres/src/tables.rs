@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_pg_catalog::{Catalog, Column, Relation};
 use streamkeeper_sql::catalog::{CatalogObject, DEFAULT_DATABASE, DatabasePath};
 use streamkeeper_sql::operators::materialized_table::Shape;
 use streamkeeper_sql::session::Session;
+use streamkeeper_types::schema::Field;
 
 use crate::values::{modifier, type_of};
 

@@ -17,4 +17,4 @@ mod plan;
 pub mod planning;
 pub mod session;
 pub mod udf;
-pub use streamkeeper_connectors::zone;
+pub use streamkeeper_types::zone;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sqlparser::ast::{ObjectName, Spanned};
 use streamkeeper_connectors::openai;
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 use crate::error::{ErrorKind, SqlError};
 use crate::parser::{ColumnDef, ColumnKind, CreateModel, Drop};

@@ -4,13 +4,13 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::record::{Record, StreamRow, TableRow};
 use streamkeeper_dataflow::batch::{Batch, Records};
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port};
 use streamkeeper_dataflow::operator::Operator;
 use streamkeeper_datastream::StreamInputs;
 use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::session::{BoundQuery, Session, StreamTable};
+use streamkeeper_types::record::{Record, StreamRow, TableRow};
 
 use crate::convert::{FromTable, ToTable, rowtime_field};
 

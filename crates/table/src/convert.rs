@@ -10,13 +10,13 @@ use arrow::datatypes::{
     DataType as ArrowType, Field as ArrowField, Schema as ArrowSchema, TimeUnit, TimestampMicrosecondType,
     TimestampMillisecondType, TimestampNanosecondType,
 };
-use streamkeeper_connectors::ConnectorError;
-use streamkeeper_connectors::record::{StreamRow, TableRow};
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_dataflow::batch::{Batch, Records};
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::record::{StreamRow, TableRow};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 fn failed(what: &str, e: &ConnectorError) -> OperatorError {
     OperatorError::fatal(format!("{what}: {e}"))

@@ -3,14 +3,14 @@
 use std::cell::RefCell;
 use std::ops::Deref;
 
-use streamkeeper_connectors::record::{Changelog, StreamRow, TableRow};
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_datastream::chain::Pipeline;
 use streamkeeper_datastream::{Data, DataStream, StreamExecutionEnvironment};
 use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::session::{BoundQuery, Session, StatementResult};
 use streamkeeper_sql::udf::closure::ScalarFunction;
+use streamkeeper_types::record::{Changelog, StreamRow, TableRow};
+use streamkeeper_types::schema::Field;
 
 use crate::Error;
 use crate::bridge::{add_query, register};
@@ -18,7 +18,7 @@ use crate::bridge::{add_query, register};
 /// A [`StreamExecutionEnvironment`] that knows SQL as well: streams and queries are parts of one job, which `execute` runs.
 ///
 /// ```
-/// # extern crate streamkeeper_connectors as streamkeeper;
+/// # extern crate streamkeeper_types as streamkeeper;
 /// use chrono::{DateTime, NaiveDateTime, Utc};
 /// use serde::{Deserialize, Serialize};
 /// use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -88,9 +88,9 @@ impl<'a> StreamTableEnvironment<'a> {
     /// A field with `#[record(rowtime)]` is the view's time attribute: the stream's watermarks speak of it.
     ///
     /// ```
-    /// # extern crate streamkeeper_connectors as streamkeeper;
+    /// # extern crate streamkeeper_types as streamkeeper;
     /// # use serde::{Deserialize, Serialize};
-    /// # use streamkeeper_connectors::record::{Changelog, Row};
+    /// # use streamkeeper_types::record::{Changelog, Row};
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
     /// # use streamkeeper_derive::Record;
     /// # use streamkeeper_table::StreamTableEnvironment;
@@ -159,8 +159,8 @@ impl<'a> StreamTableEnvironment<'a> {
     /// Registers a closure as a function that statements can call. A NULL in an argument that is no `Option` gives NULL.
     ///
     /// ```
-    /// # extern crate streamkeeper_connectors as streamkeeper;
-    /// # use streamkeeper_connectors::record::Row;
+    /// # extern crate streamkeeper_types as streamkeeper;
+    /// # use streamkeeper_types::record::Row;
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
     /// # use streamkeeper_table::StreamTableEnvironment;
     /// let env = StreamExecutionEnvironment::new();
@@ -186,7 +186,7 @@ impl<'a> StreamTableEnvironment<'a> {
         self.session.borrow_mut().create_temporary_function(name, function).map_err(Error::sql)
     }
 
-    /// The rows of a query: records, whose fields its columns are; [`Row`](streamkeeper_connectors::record::Row)s, which
+    /// The rows of a query: records, whose fields its columns are; [`Row`](streamkeeper_types::record::Row)s, which
     /// take what comes; or a [`Changelog`] of either, which an updating query needs.
     ///
     /// # Errors

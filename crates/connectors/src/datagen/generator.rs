@@ -1,9 +1,9 @@
 //! How the values of a column are made: of a random number, and of a row's number or time where that is asked for.
 
-use crate::error::ConnectorError;
-use crate::formats::column::Column;
-use crate::options::Options;
-use crate::schema::{DataType, Field, TypeKind};
+use streamkeeper_formats::column::Column;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 /// The longest text or byte string that can be asked for.
 const MAX_TEXT: usize = 1 << 20;
@@ -269,7 +269,7 @@ impl Generator {
             Kind::Sequence { start } => {
                 let value = start.wrapping_add(row as i64);
                 if let Column::Text(c) = column {
-                    crate::text::number::write_i64(value, &mut c.values);
+                    streamkeeper_types::text::number::write_i64(value, &mut c.values);
                     c.close();
                 } else {
                     column.push_integer(value);

@@ -18,20 +18,20 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::{BATCH_ROWS, projected_schema};
+use streamkeeper_formats::column::Column;
+use streamkeeper_formats::declared::{Declared, choice, flag, ignored, text};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::Field;
 
 use self::generator::Generator;
 pub(crate) use self::generator::mix;
 use self::share::Share;
-use crate::connector::Connector;
-use crate::declared::{Declared, choice, flag, ignored, text};
-use crate::error::ConnectorError;
-use crate::formats::column::Column;
-use crate::formats::{BATCH_ROWS, projected_schema};
-use crate::options::Options;
+use crate::api::connector::Connector;
+use crate::api::table::ScanTable;
 use crate::pace::{Onward, Pace};
-use crate::schema::Field;
 use crate::split_queue::SplitQueue;
-use crate::table::ScanTable;
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS],

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::time::Timestamp;
-
-use crate::formats::BATCH_ROWS;
+use streamkeeper_formats::codec::BATCH_ROWS;
 
 /// Rows `index`, `index + step`, … below `rows`, of which `next` is the next.
 #[derive(Debug, Clone, Serialize, Deserialize)]

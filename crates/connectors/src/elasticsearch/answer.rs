@@ -2,9 +2,9 @@
 
 use serde::Deserialize;
 use serde_json::Value;
+use streamkeeper_formats::codec::shorten;
 
 use super::bulk::Action;
-use crate::formats::shorten;
 
 /// Leaves out of an answer what nobody looks at.
 pub(super) const PATH: &str = "/_bulk?filter_path=items.*.status,items.*.error";

@@ -15,18 +15,18 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_formats::declared::{Declared, choice, flag, ignored, needless, only, secret, text};
+use streamkeeper_formats::json::{self, JsonOptions};
+use streamkeeper_formats::options::Options;
 use streamkeeper_net::blocking::{Client, Server};
 use streamkeeper_net::client::{ClientSettings, Tls};
+use streamkeeper_types::ConnectorError;
 
 use self::sink::{Backoff, SearchSink};
 use self::target::Target;
-use crate::connector::{Connector, SinkConnector};
-use crate::databases::{Mode, Trust};
-use crate::declared::{Declared, choice, flag, ignored, needless, only, secret, text};
-use crate::error::ConnectorError;
-use crate::formats::json::{self, JsonOptions};
-use crate::options::Options;
-use crate::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+use crate::api::connector::{Connector, SinkConnector};
+use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+use crate::tls::{Mode, Trust};
 
 /// All speak the same `_bulk`.
 pub(crate) const fn named(name: &'static str) -> Connector {

@@ -13,16 +13,16 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_formats::codec::{Encoder, shorten};
+use streamkeeper_formats::json::{JsonEncoder, JsonOptions};
 use streamkeeper_net::answer::Meaning;
 use streamkeeper_net::blocking::{Method, Server, StatusCode};
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
+use streamkeeper_types::schema::Field;
 
 use super::answer::{Outcome, PATH, is_of_an_id, outcomes};
 use super::bulk::{Action, Bulk, Verb};
 use super::target::Target;
-use crate::cdc::{DELETE, UPDATE_BEFORE};
-use crate::formats::json::{JsonEncoder, JsonOptions};
-use crate::formats::{Encoder, shorten};
-use crate::schema::Field;
 
 /// Whatever the options or the server ask for.
 const MAX_PAUSE: Duration = Duration::from_secs(30);

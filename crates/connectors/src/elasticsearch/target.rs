@@ -3,18 +3,18 @@
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::cells::{Cells, Column};
+use streamkeeper_formats::json::write_string;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::date_format::{Moment, Pattern, Style};
+use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::text::number::{write_decimal_plain, write_f32, write_f64, write_i64};
+use streamkeeper_types::text::time::{from_epoch, write_date, write_java_time};
+use streamkeeper_types::zone::Zone;
 
-use crate::date_format::{Moment, Pattern, Style};
-use crate::error::ConnectorError;
-use crate::formats::cells::{Cells, Column};
-use crate::formats::json::write_string;
-use crate::jdbc::is_supported;
-use crate::options::Options;
-use crate::schema::TypeKind;
-use crate::table::{SinkRequest, TableDescriptor};
-use crate::text::number::{write_decimal_plain, write_f32, write_f64, write_i64};
-use crate::text::time::{from_epoch, write_date, write_java_time};
-use crate::zone::Zone;
+use crate::api::table::{SinkRequest, TableDescriptor};
+use crate::column_types::is_supported;
 
 #[derive(Clone)]
 pub(super) struct Target {

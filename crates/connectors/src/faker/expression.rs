@@ -1,10 +1,10 @@
 //! Datafaker's expressions: a text with `#{Provider.method 'argument','argument'}` in it. Case and underscores of names mean nothing.
 
 use regex_syntax::hir::{Class, Hir, HirKind};
+use streamkeeper_types::date_format::{Pattern, Style};
+use streamkeeper_types::text::time::{self, DAY_MS, TimestampFormat};
 
 use super::text::Text;
-use crate::date_format::{Pattern, Style};
-use crate::text::time::{self, DAY_MS, TimestampFormat};
 
 /// Lines of `NAME NAME = TEXT|TEXT`: each name stands for one of the texts, which may have expressions.
 const WORDS: &str = include_str!("words.txt");

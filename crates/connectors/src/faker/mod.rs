@@ -14,21 +14,21 @@ use arrow::array::{RecordBatch, RecordBatchOptions};
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::time::{Clock, SystemClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::shorten;
+use streamkeeper_formats::column::Column;
+use streamkeeper_formats::declared::{Declared, ignored, only, text};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
+use streamkeeper_types::text::number::parse_i64;
+use streamkeeper_types::text::time::{self, TimestampFormat};
 
 use self::text::{Random, Text};
-use crate::connector::{Connector, Lookup};
+use crate::api::connector::{Connector, Lookup};
+use crate::api::lookup::{AskedTable, Cache, LookupSource, LookupTable};
+use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
+use crate::column_types::is_supported;
 use crate::datagen::{DataGenSource, MAX_BYTES, Values};
-use crate::declared::{Declared, ignored, only, text};
-use crate::error::ConnectorError;
-use crate::formats::column::Column;
-use crate::formats::shorten;
-use crate::jdbc::is_supported;
-use crate::lookup::{AskedTable, Cache, LookupSource, LookupTable};
-use crate::options::Options;
-use crate::schema::{DataType, Field, TypeKind, to_arrow_schema};
-use crate::table::{ScanRequest, ScanTable, TableDescriptor};
-use crate::text::number::parse_i64;
-use crate::text::time::{self, TimestampFormat};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS],

@@ -1,11 +1,11 @@
 //! Texts with random parts. Pure: the random numbers and the time are handed in.
 
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_types::date_format::{Moment, Pattern};
+use streamkeeper_types::text::number::{write_decimal_plain, write_i64};
+use streamkeeper_types::text::time::{DAY_MS, TimestampFormat, write_timestamp};
 
 use crate::datagen::mix;
-use crate::date_format::{Moment, Pattern};
-use crate::text::number::{write_decimal_plain, write_i64};
-use crate::text::time::{DAY_MS, TimestampFormat, write_timestamp};
 
 /// Numbers that follow from the first.
 pub(super) struct Random(u64);

@@ -11,12 +11,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arrow::array::RecordBatch;
 use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::codec::{BATCH_ROWS, Decoder, Told};
+use streamkeeper_formats::csv::end_of_records;
+use streamkeeper_formats::file::input;
+use streamkeeper_formats::format::Format;
+use streamkeeper_types::schema::Field;
 
-use super::input;
 use super::source::FileRange;
-use crate::formats::csv::end_of_records;
-use crate::formats::{BATCH_ROWS, Decoder, Format, Told};
-use crate::schema::Field;
 
 /// What a core decodes at a time.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -184,9 +185,10 @@ fn decoded(decoder: &mut dyn Decoder, text: &[u8], path: &Path, told: &Told) -> 
 mod tests {
     use std::fmt::Write as _;
 
+    use streamkeeper_formats::csv::CsvOptions;
+    use streamkeeper_types::schema::{DataType, TypeKind};
+
     use super::*;
-    use crate::formats::csv::CsvOptions;
-    use crate::schema::{DataType, TypeKind};
 
     #[test]
     fn all_cores_find_the_rows_of_one_in_their_order() {

@@ -150,13 +150,13 @@ mod tests {
     use streamkeeper_dataflow::operator::OperatorContext;
     use streamkeeper_dataflow::sink::{Sink, SinkWriter};
     use streamkeeper_dataflow::time::ManualClock;
+    use streamkeeper_formats::format::{FileFormat, Format};
+    use streamkeeper_formats::json::JsonOptions;
+    use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
     use super::super::partitioned::Partitions;
     use super::super::sink::FileSink;
     use super::*;
-    use crate::formats::json::JsonOptions;
-    use crate::formats::{FileFormat, Format};
-    use crate::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
     fn sink(directory: &Path, trigger: Trigger, delay_ms: i64) -> FileSink {
         let completion = Completion { trigger, delay_ms, file: "_SUCCESS".to_owned() };

@@ -5,21 +5,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use arrow::array::TimestampMillisecondArray;
-use arrow::array::{ArrayRef, Int64Array, RecordBatch, RecordBatchOptions, StringArray, UInt32Array};
+use arrow::array::{
+    ArrayRef, Int64Array, RecordBatch, RecordBatchOptions, StringArray, TimestampMillisecondArray,
+    UInt32Array,
+};
 use arrow::compute::take;
 use arrow::datatypes::Schema;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::disk;
-
-use super::zip;
-use crate::filter::Filter;
-use crate::formats::{self, column::Column};
-use crate::schema::{DataType, Field, TypeKind};
-use crate::text::time::TimestampFormat;
-
-/// Flink's name for a partition of rows without a value.
-pub(crate) const DEFAULT_PARTITION: &str = "__DEFAULT_PARTITION__";
+use streamkeeper_formats::column::Column;
+use streamkeeper_formats::file::partition_path::{escaped, unescaped};
+use streamkeeper_formats::file::zip;
+use streamkeeper_formats::json;
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::text::time::TimestampFormat;
 
 /// The keys in `METADATA FROM`, for messages.
 pub(crate) const METADATA_KEYS: &str =
@@ -37,7 +37,7 @@ pub(crate) fn metadata_type(key: &str) -> Option<DataType> {
 }
 
 fn metadata_type_of_format(key: &str) -> Option<DataType> {
-    formats::metadata_type(of_format(key)?)
+    json::metadata_type(of_format(key)?)
 }
 
 /// The key of what a format knows. In Kafka `value.` stands before it.
@@ -186,31 +186,6 @@ impl Facts {
 /// The directory of a partition, as Flink names it.
 pub(crate) fn directory<'a>(values: impl Iterator<Item = (&'a str, &'a str)>) -> PathBuf {
     values.map(|(key, value)| format!("{}={}", escaped(key), escaped(value))).collect()
-}
-
-/// Bytes that a file system or a reader of paths could take for something else are written as `%3A`.
-fn escaped(text: &str) -> String {
-    let is_plain = |c: char| !c.is_ascii_control() && !"\"#%'*/:=?\\{}[]^".contains(c);
-    let one = |c: char| if is_plain(c) { c.to_string() } else { format!("%{:02X}", u32::from(c)) };
-    text.chars().map(one).collect()
-}
-
-pub(crate) fn unescaped(text: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
-    while let Some((first, after)) = rest.split_first() {
-        let code = after.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        match code.and_then(|digits| u8::from_str_radix(digits, 16).ok()).filter(|_| *first == b'%') {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &after[2..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[cfg(test)]

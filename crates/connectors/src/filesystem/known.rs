@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::source::Split;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::file::files::{InputFile, is_glob};
 
-use super::files::{InputFile, is_glob};
 use super::source::{FileRange, decode_split, encode_split};
 use super::version::{BEGINNING_BYTES, Beginning, beginning};
 
@@ -103,7 +103,8 @@ impl Known {
 
 #[cfg(test)]
 mod tests {
-    use super::super::files;
+    use streamkeeper_formats::file::files;
+
     use super::*;
 
     #[test]

@@ -8,12 +8,13 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::Timestamp;
+use streamkeeper_formats::codec::Told;
+use streamkeeper_formats::format::{FileFormat, Format};
+use streamkeeper_formats::raw::RawOptions;
+use streamkeeper_types::schema::{DataType, Field};
 
 use super::facts::Facts;
 use super::source::{FileSource as TableSource, Selection};
-use crate::formats::raw::RawOptions;
-use crate::formats::{FileFormat, Format, Told};
-use crate::schema::{DataType, Field};
 
 /// A source of files.
 ///

@@ -1,15 +1,12 @@
 //! `filesystem`: files as a table.
 //!
 //! - [`table`]: a table's options, and what they make
-//! - [`files`]: which files a path stands for
 //! - [`known`]: which of them a job knows, when the table has moved
 //! - [`source`]: the splits of those files, and who reads which
 //! - [`reader`]: who reads splits; [`records`]: a split's bytes, decoded
 //! - [`ahead`]: a large file, decoded by all cores
 //! - [`dead_letters`]: records that cannot be read
 //! - [`facts`]: columns that a file's name and directories tell
-//! - [`input`]: the text of a file, however it is stored: [`zip`], [`workbook`], and [`pipe`] for what can be read only once
-//! - [`ranges`]: any part of a file
 //! - [`watch`]: files that come while the table is read, in [`shares`]; [`tail`]: lines that are added to them
 //! - [`version`]: whether a file is still the one that was read
 //! - [`sink`]: rows into files that appear when, and only when, their checkpoint is durable
@@ -19,21 +16,18 @@
 //! - [`commit`]: how they appear, and what is known when they are gone
 //! - [`uploads`]: the same in S3
 //! - [`lines`]: lines of text as typed records
+//!
+//! Listing, opening and decompressing files is in `streamkeeper_formats::file`.
 mod ahead;
 mod commit;
 mod complete;
 mod dead_letters;
 pub(crate) mod facts;
-pub(crate) mod files;
-pub(crate) mod input;
 mod known;
-mod line_ends;
 pub(crate) mod lines;
 mod partition_time;
 pub(crate) mod partitioned;
 mod pending;
-mod pipe;
-pub(crate) mod ranges;
 pub(crate) mod reader;
 mod records;
 mod shares;
@@ -45,9 +39,7 @@ mod tail;
 mod uploads;
 mod version;
 mod watch;
-pub(crate) mod workbook;
 mod writer;
-mod zip;
 
 pub(crate) use table::CONNECTOR;
 

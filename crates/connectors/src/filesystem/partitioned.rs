@@ -16,12 +16,12 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, SinkWriter};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::print::cell_texts;
 
 use super::complete::{Completion, Incomplete};
 use super::facts::directory;
 use super::pending::PendingFiles;
 use super::writer::{FileWriter, WriterOptions};
-use crate::print::cell_texts;
 
 /// Files that a subtask may write for one checkpoint, which has to name them all.
 const MAX_PENDING_FILES: usize = 500_000;
@@ -217,13 +217,13 @@ mod tests {
     use streamkeeper_dataflow::key_group::hash_i64;
     use streamkeeper_dataflow::sink::Committer;
     use streamkeeper_dataflow::time::ManualClock;
+    use streamkeeper_formats::csv::CsvOptions;
+    use streamkeeper_formats::format::{FileFormat, Format};
+    use streamkeeper_formats::parquet::ParquetOptions;
+    use streamkeeper_types::schema::{Field, TypeKind};
 
     use super::super::commit::FileCommitter;
     use super::*;
-    use crate::formats::csv::CsvOptions;
-    use crate::formats::parquet::ParquetOptions;
-    use crate::formats::{FileFormat, Format};
-    use crate::schema::{Field, TypeKind};
 
     const BUDGET: usize = 8 << 10;
     const ROLL_MS: i64 = 1_000;

@@ -7,13 +7,14 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::{Decoder, Doubt, RecordError, Told};
+use streamkeeper_formats::file::content::Content;
+use streamkeeper_formats::file::input;
+use streamkeeper_formats::file::pipe::Pipe;
 use streamkeeper_text::NotUtf8;
 
 use super::dead_letters::{DeadLetters, no_text};
-use super::input;
-use super::pipe::Pipe;
 use super::source::FileRange;
-use crate::formats::{Content, Decoder, Doubt, RecordError, Told};
 
 /// What is read from a file at a time.
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
@@ -287,7 +288,7 @@ impl OpenSplit {
             "{}: {} in the record: {}",
             self.place(error.offset, buffer),
             error.reason,
-            crate::formats::shorten(record)
+            streamkeeper_formats::codec::shorten(record)
         ))
     }
 

@@ -15,6 +15,8 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter, restored_state};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_formats::format::FileFormat;
+use streamkeeper_types::schema::Field;
 
 use super::commit::{FileCommitter, short};
 use super::complete::Incomplete;
@@ -22,8 +24,6 @@ use super::partitioned::{PartitionedWriter, Partitions, buffer_budget};
 use super::pending::PendingFiles;
 use super::uploads::TableCommitter;
 use super::writer::{FileWriter, WriterOptions};
-use crate::formats::FileFormat;
-use crate::schema::Field;
 
 /// A directory that rows are written to.
 pub(crate) struct FileSink {

@@ -23,22 +23,23 @@ use streamkeeper_dataflow::time::MIN_WATERMARK;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_files::object;
 use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::codec::Told;
+use streamkeeper_formats::file::files::{self, InputFile};
+use streamkeeper_formats::file::input::Compression;
+use streamkeeper_formats::file::workbook::is_workbook;
+use streamkeeper_formats::format::{FileFormat, Format};
+use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, Wanted};
 use streamkeeper_text::{Charset, Encoding, encoding};
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::Field;
 
 use super::facts::{self, Facts};
-use super::files::{self, InputFile};
-use super::input::Compression;
 use super::known::Known;
 use super::reader::FileReader;
 use super::shares::{Share, ShareEnumerator};
 use super::version::Version;
 use super::watch::WatchingReader;
-use super::workbook::is_workbook;
-use crate::error::ConnectorError;
-use crate::filter::Filter;
-use crate::formats::parquet::{ParquetFile, ParquetOptions, Wanted};
-use crate::formats::{FileFormat, Format, Told};
-use crate::schema::Field;
 
 /// The most bytes of a plain file in one split, when it is shared among readers.
 const SPLIT_BYTES: u64 = 16 << 20;

@@ -8,26 +8,28 @@ use arrow::array::RecordBatch;
 use regex::Regex;
 use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::codec::Told;
+use streamkeeper_formats::declared::{Declared, choice, flag, ignored, needless, text};
+use streamkeeper_formats::file::files;
+use streamkeeper_formats::file::partition_path::DEFAULT_PARTITION;
+use streamkeeper_formats::format::FileFormat;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::Field;
 
 use super::complete::{Completion, Trigger};
 use super::facts::{self, Fact, Facts};
-use super::files;
 use super::partition_time::{Formatter, PartitionTime, Zone};
 use super::partitioned::Partitions;
 use super::sink::FileSink;
 use super::source::{FileSource, Selection};
-use crate::connector::{
+use crate::api::connector::{
     Connector, Lookup, MetadataKeys, SinkConnector, by_primary_key, changes_by_format,
     takes_changes_by_format,
 };
-use crate::declared::{Declared, choice, flag, ignored, needless, text};
-use crate::error::ConnectorError;
-use crate::filter::Filter;
-use crate::formats::{FileFormat, Told};
-use crate::options::Options;
+use crate::api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::reloaded;
-use crate::schema::Field;
-use crate::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, reloaded::OPTIONS, PARTITION_OPTIONS],
@@ -247,7 +249,7 @@ fn in_files(table: &TableDescriptor) -> Vec<usize> {
 }
 
 fn default_partition(options: &Options<'_>) -> String {
-    options.get("partition.default-name").unwrap_or(facts::DEFAULT_PARTITION).to_owned()
+    options.get("partition.default-name").unwrap_or(DEFAULT_PARTITION).to_owned()
 }
 
 fn file_source(

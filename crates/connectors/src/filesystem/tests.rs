@@ -5,12 +5,13 @@ use std::path::Path;
 use arrow::array::AsArray;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, SplitEnumerator};
+use streamkeeper_formats::codec::Told;
+use streamkeeper_formats::csv::CsvOptions;
+use streamkeeper_formats::format::{FileFormat, Format};
+use streamkeeper_types::schema::{DataType, Field};
 
 use super::facts::Facts;
 use super::source::{FileSource, Selection};
-use crate::formats::csv::CsvOptions;
-use crate::formats::{FileFormat, Format, Told};
-use crate::schema::{DataType, Field};
 
 pub(super) fn source(path: &Path, options: CsvOptions) -> FileSource {
     FileSource {

@@ -6,8 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_files::path::is_remote;
-
-use super::zip;
+use streamkeeper_formats::file::zip;
 
 /// By so many bytes a file is told from another one of its name.
 pub(super) const BEGINNING_BYTES: u64 = 1024;

@@ -11,13 +11,12 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use arrow::array::RecordBatch;
-use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
 use streamkeeper_dataflow::time::Timestamp;
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_formats::file::files::InputFile;
 
-use super::files::InputFile;
 use super::known::root;
 use super::reader::{Ended, FileReader};
 use super::shares::{Name, SEVERAL, Share, name};
@@ -286,10 +285,10 @@ mod tests {
 
     use arrow::array::AsArray;
     use streamkeeper_dataflow::source::{Assignment, Source, SplitEnumerator};
+    use streamkeeper_formats::csv::CsvOptions;
 
     use super::super::tests::source;
     use super::*;
-    use crate::formats::csv::CsvOptions;
 
     /// All rows that there are now.
     fn read(

@@ -13,11 +13,11 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::time::Clock;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::upload::Upload;
+use streamkeeper_formats::format::{FileEncoder, FileFormat};
+use streamkeeper_types::schema::Field;
 
 use super::commit::failed;
 use super::pending::{Closed, PendingFiles};
-use crate::formats::{FileEncoder, FileFormat};
-use crate::schema::Field;
 
 /// Encoded bytes are handed to the file in portions of at least this size.
 const BUFFER_BYTES: usize = 256 << 10;

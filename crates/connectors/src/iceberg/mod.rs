@@ -18,10 +18,10 @@ mod write;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::declared::{Declared, ignored, needless, text};
 
 pub(crate) use self::statements::open_catalog;
-use crate::connector::{Connector, Lookup, SinkConnector};
-use crate::declared::{Declared, ignored, needless, text};
+use crate::api::connector::{Connector, Lookup, SinkConnector};
 use crate::reloaded;
 
 pub(crate) const CONNECTOR: Connector = Connector {

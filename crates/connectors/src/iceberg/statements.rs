@@ -4,15 +4,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::OperatorError;
+use streamkeeper_types::ConnectorError;
 
 use super::catalog::{self, Catalog, is_of_catalog};
 use super::format::metadata::{NewTable, Update};
 use super::format::partition::Transform;
 use super::read::snapshots;
 use super::write::check_format;
-use crate::catalog::{Change, ExternalCatalog, ExternalTable};
-use crate::connector::Given;
-use crate::error::ConnectorError;
+use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
+use crate::api::connector::Given;
 
 /// How often a change of properties is tried while others commit.
 const ATTEMPTS: usize = 20;

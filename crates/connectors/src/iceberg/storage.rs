@@ -11,7 +11,7 @@ use streamkeeper_files::object::Parts;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_files::{logins, private};
 
-use crate::connector::Given;
+use crate::api::connector::Given;
 
 /// Of metadata or a manifest.
 pub(super) const MAX_DOCUMENT_BYTES: usize = 512 << 20;

@@ -3,12 +3,12 @@
 use std::fmt;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
 
 use super::format::manifest::{Entry, Manifest, Status, read_list};
 use super::format::metadata::{Metadata, Snapshot};
 use super::format::schema::{Column, Schema};
 use super::storage::Storage;
-use crate::schema::Field;
 
 pub(super) struct Table {
     /// `database.table`, for messages.

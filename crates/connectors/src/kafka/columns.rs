@@ -1,11 +1,12 @@
 //! Which columns of a table are in a record's key, and which in its value.
 
-use crate::declared::{Declared, choice, text};
-use crate::error::ConnectorError;
-use crate::formats::Format;
-use crate::options::Options;
-use crate::schema::Field;
-use crate::table::TableDescriptor;
+use streamkeeper_formats::declared::{Declared, choice, text};
+use streamkeeper_formats::format::Format;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::Field;
+
+use crate::api::table::TableDescriptor;
 
 pub(super) const OPTIONS: &[Declared] = &[
     text("value.format", "required", "the format of the value, of which `format` is another name in `kafka`"),

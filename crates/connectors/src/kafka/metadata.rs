@@ -8,11 +8,11 @@ use arrow::array::{
 };
 use arrow::compute::cast;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::json;
 use streamkeeper_kafka::records::{Batch, Record};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
-use crate::connector::MetadataKeys;
-use crate::formats;
-use crate::schema::{DataType, TypeKind};
+use crate::api::connector::MetadataKeys;
 
 pub(super) const CONNECTOR_KEYS: MetadataKeys = MetadataKeys {
     keys: "'topic', 'partition', 'headers', 'leader-epoch', 'offset', 'timestamp' and 'timestamp-type', and those of its format, with 'value.' \
@@ -57,7 +57,7 @@ impl Metadata {
             Self::Offset => TypeKind::BigInt,
             Self::Timestamp => TypeKind::TimestampLtz(3),
             Self::Headers => {
-                let bytes = TypeKind::Varbinary(crate::schema::MAX_LENGTH).into();
+                let bytes = TypeKind::Varbinary(streamkeeper_types::schema::MAX_LENGTH).into();
                 TypeKind::Map(Box::new(DataType::string()), Box::new(bytes))
             }
         };
@@ -67,7 +67,7 @@ impl Metadata {
 
 /// The type of a metadata column.
 fn metadata_type(key: &str) -> Option<DataType> {
-    let of_format = || formats::metadata_type(key.strip_prefix(OF_FORMAT)?);
+    let of_format = || json::metadata_type(key.strip_prefix(OF_FORMAT)?);
     Metadata::of(key).map(Metadata::data_type).or_else(of_format)
 }
 

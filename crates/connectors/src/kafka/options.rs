@@ -6,7 +6,10 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use regex::Regex;
 use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_formats::declared::{Declared, choice, ignored, needless, text};
+use streamkeeper_formats::options::Options;
 use streamkeeper_kafka::settings::Settings;
+use streamkeeper_types::ConnectorError;
 
 use super::columns::{self, Columns};
 use super::dead_letters::DeadLetterTopic;
@@ -15,11 +18,8 @@ use super::reader::KafkaSource;
 use super::rows::Wanted;
 use super::sink::{KafkaSink, Partitioner};
 use super::splits::{Point, Topics};
-use crate::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
-use crate::declared::{Declared, choice, ignored, needless, text};
-use crate::error::ConnectorError;
-use crate::options::Options;
-use crate::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::api::connector::{Connector, SinkConnector, changes_by_format, takes_changes_by_format};
+use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 
 pub(crate) const CONNECTOR: Connector = Connector {
     options: &[OPTIONS, PLAIN_OPTIONS, columns::OPTIONS],
@@ -355,8 +355,9 @@ fn sink(
 
 #[cfg(test)]
 mod tests {
+    use streamkeeper_types::schema::{DataType, Field};
+
     use super::*;
-    use crate::schema::{DataType, Field};
     use crate::table::create_sink;
 
     #[test]

@@ -14,6 +14,7 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::BATCH_ROWS;
 use streamkeeper_kafka::client::{Client, Committed as Offset, EARLIEST, Partition};
 use streamkeeper_kafka::consumer::{Consumer, Event, Fetched};
 use streamkeeper_kafka::records::{Committed, batches};
@@ -23,7 +24,6 @@ use streamkeeper_kafka::{TopicId, TopicPartition};
 use super::failure;
 use super::rows::{Rows, Wanted};
 use super::splits::{Enumerator, Payload, Point, Position, Topics, owner, place_of};
-use crate::formats::BATCH_ROWS;
 
 /// Topics as a table.
 #[derive(Clone)]

@@ -6,17 +6,19 @@ use arrow::array::{Array, ArrayRef, Int8Array, RecordBatch, RecordBatchOptions, 
 use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::{Doubt, Told, Unreadable, shorten};
+use streamkeeper_formats::documents::Documents;
+use streamkeeper_formats::format::Format;
 use streamkeeper_kafka::TopicPartition;
 use streamkeeper_kafka::records::{Batch, Record};
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::columns::{Columns, Part};
 use super::dead_letters::{DeadLetterTopic, DeadLetters, Stage};
 use super::metadata::{Known, Metadata, OF_FORMAT};
-use crate::error::ConnectorError;
-use crate::formats::documents::Documents;
-use crate::formats::{Doubt, Format, Told, Unreadable, shorten};
-use crate::schema::{Field, to_arrow_schema};
-use crate::table::{ROW_KIND_COLUMN, ScanRequest, TableDescriptor};
+use crate::api::table::{ScanRequest, TableDescriptor};
 
 /// Where a column of the output comes from: the column of that number among those that are read there.
 #[derive(Debug, Clone, Copy)]

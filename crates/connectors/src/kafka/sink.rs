@@ -8,11 +8,12 @@ use std::sync::Arc;
 use arrow::array::{Array, AsArray, Int8Array, RecordBatch};
 use arrow::datatypes::{Int8Type, TimestampMillisecondType};
 use streamkeeper_dataflow::element::CheckpointId;
-use streamkeeper_dataflow::notice;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
-use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_formats::format::Format;
 use streamkeeper_kafka::client::Client;
 use streamkeeper_kafka::producer::Producer;
 use streamkeeper_kafka::settings::Settings;
@@ -20,7 +21,6 @@ use streamkeeper_kafka::settings::Settings;
 use super::columns::{Columns, Part};
 use super::commit::{KafkaCommitter, SpareIds, Written, abort_left};
 use super::{failure, ids};
-use crate::formats::{Encoder, Format};
 
 /// What waits to be sent before it is sent without delay.
 const SEND_BYTES: usize = 512 << 10;

@@ -14,11 +14,11 @@ use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::record::Record;
+use streamkeeper_types::schema::MetadataColumn;
 
-use crate::record::Record;
-use crate::table::{
-    MetadataColumn, ScanRequest, SinkRequest, TableDescriptor, create_sink, create_source, metadata_type,
-};
+use super::CONNECTOR;
+use crate::api::table::{ScanRequest, SinkRequest, TableDescriptor};
 
 /// Options by their names in SQL.
 type Options = BTreeMap<String, String>;
@@ -86,12 +86,12 @@ impl<T: Record> KafkaSource<T> {
     fn source(&self) -> OperatorResult<Arc<dyn Source<RecordBatch>>> {
         let mut table = table::<T>(&self.options);
         let projection = (0..=table.columns.len()).collect();
-        let data_type = metadata_type("kafka", "timestamp");
+        let data_type = CONNECTOR.metadata.and_then(|metadata| (metadata.type_of)("timestamp"));
         table.metadata_columns = data_type
             .map(|data_type| MetadataColumn { name: "$timestamp".into(), key: "timestamp".into(), data_type })
             .into_iter()
             .collect();
-        let scan = create_source(&table, &ScanRequest { projection, ..ScanRequest::default() });
+        let scan = CONNECTOR.create_source(&table, &ScanRequest { projection, ..ScanRequest::default() });
         scan.map(|scan| scan.source).map_err(OperatorError::fatal)
     }
 }
@@ -201,7 +201,7 @@ impl<T: Record> KafkaSink<T> {
         if let Some(sink) = self.made.0.get() {
             return Ok(sink.clone());
         }
-        let sink = create_sink(&table::<T>(&self.options), &SinkRequest::default());
+        let sink = CONNECTOR.create_sink(&table::<T>(&self.options), &SinkRequest::default());
         let sink = sink.map_err(OperatorError::fatal)?.sink;
         Ok(self.made.0.get_or_init(|| sink).clone())
     }

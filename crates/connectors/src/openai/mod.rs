@@ -13,13 +13,13 @@ use arrow::array::{
 };
 use arrow::datatypes::Float32Type;
 use serde_json::{Value, json};
+use streamkeeper_formats::declared::{Declared, choice, needless, secret, text};
+use streamkeeper_formats::options::Options;
 use streamkeeper_net::blocking::Uri;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub use self::ask::{Asked, Asker, Failure, Prediction, Reply};
-use crate::ConnectorError;
-use crate::declared::{Declared, choice, needless, secret, text};
-use crate::options::Options;
-use crate::schema::{DataType, Field, TypeKind};
 
 pub(crate) const OPTIONS: &[&[Declared]] = &[
     &[

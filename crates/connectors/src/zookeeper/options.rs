@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_formats::declared::{Declared, choice, flag, ignored, secret, text};
+use streamkeeper_formats::format::Format;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
 use streamkeeper_zookeeper::{ClientSettings, Login, Options as SessionOptions, Secret, Security};
 
-use crate::connector::{Connector, Lookup, MetadataKeys, SinkConnector};
-use crate::declared::{Declared, choice, flag, ignored, secret, text};
-use crate::error::ConnectorError;
-use crate::formats::Format;
-use crate::lookup::LookupSource;
-use crate::options::Options;
-use crate::schema::{Field, TypeKind};
-use crate::table::{MetadataColumn, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+use crate::api::connector::{Connector, Lookup, MetadataKeys, SinkConnector};
+use crate::api::lookup::LookupSource;
+use crate::api::table::{ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 use crate::zookeeper::commit::OnConflict;
 use crate::zookeeper::mirror::Limits;
 use crate::zookeeper::rows::{Cell, Metadata, TableSource, metadata_type};

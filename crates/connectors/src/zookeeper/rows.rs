@@ -11,12 +11,13 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, Schem
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Source, SourceReader, SplitEnumerator};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::shorten;
+use streamkeeper_formats::documents::Documents;
+use streamkeeper_formats::format::Format;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
-use crate::formats::documents::Documents;
-use crate::formats::{Format, shorten};
-use crate::lookup::{LookupSource, LookupTable};
-use crate::schema::{DataType, Field, TypeKind, to_arrow_schema};
-use crate::table::ROW_KIND_COLUMN;
+use crate::api::lookup::{LookupSource, LookupTable};
 use crate::zookeeper::following::Following;
 use crate::zookeeper::mirror::Change;
 use crate::zookeeper::source::{Rows, ZooKeeperSource, enumerator};
@@ -51,7 +52,7 @@ impl Metadata {
 
     pub(crate) fn kind(self) -> TypeKind {
         match self {
-            Self::Path => TypeKind::Varchar(crate::schema::MAX_LENGTH),
+            Self::Path => TypeKind::Varchar(streamkeeper_types::schema::MAX_LENGTH),
             Self::Version => TypeKind::Int,
             Self::Czxid | Self::Mzxid | Self::EphemeralOwner => TypeKind::BigInt,
             Self::Ctime | Self::Mtime => TypeKind::TimestampLtz(3),

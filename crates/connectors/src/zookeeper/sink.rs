@@ -9,10 +9,11 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Committer, Sink, SinkWriter};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_formats::format::Format;
+use streamkeeper_types::schema::Field;
 use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 
-use crate::formats::{Encoder, Format};
-use crate::schema::Field;
 use crate::zookeeper::commit::{Chunk, Known, OnConflict, commit, failure, raise_fence, read_fence};
 use crate::zookeeper::znode::{Mode, join};
 

@@ -1,11 +1,9 @@
 //! What Debezium, Canal and Maxwell write beside the rows, and in forms of their own.
 
-use streamkeeper_connectors::encode::{RowEncoder, TextForm};
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
-use streamkeeper_connectors::table::{
-    MetadataColumn, ScanRequest, TableDescriptor, create_source, metadata_type,
-};
+use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source, metadata_type};
 use streamkeeper_dataflow::source::{Assignment, Poll};
+use streamkeeper_formats::encode::{RowEncoder, TextForm};
+use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
 use crate::harness::{context, table};
 

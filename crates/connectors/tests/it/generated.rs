@@ -2,9 +2,9 @@
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{Int64Type, TimestampMillisecondType};
-use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
 use streamkeeper_dataflow::source::{Assignment, Poll, SourceReader, SplitEnumerator};
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::harness::{context, read, table};
 

@@ -6,9 +6,9 @@ use sqlparser::ast::{
     BinaryOperator as Op, DataType, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident,
     ObjectName, Value,
 };
-use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_pg_catalog::Type;
 use streamkeeper_sql::expr::parameter::POSTGRES_PREFIX;
+use streamkeeper_types::schema::TypeKind;
 
 use super::{MARK, Rewriter, Role, Slot, Source, given_kind, raw};
 use crate::error::{Result, error, unsupported};

@@ -13,10 +13,10 @@ mod expressions;
 use std::collections::BTreeMap;
 
 use sqlparser::ast::{Expr, Query, Value};
-use streamkeeper_connectors::schema::{DataType, TypeKind};
 use streamkeeper_pg_catalog::{Type, parse_array};
 use streamkeeper_sql::expr::parameter;
 use streamkeeper_sql::zone::Zone;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::error::{Result, error, unsupported};
 use crate::tables::Tables;

@@ -3,9 +3,9 @@
 //! Invariant: nothing of the value gets into the literal but what was parsed, or quoted as a string.
 
 use chrono::{Datelike, NaiveDateTime, Timelike};
-use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_pg_catalog::{Type, parse_array};
 use streamkeeper_sql::zone::Zone;
+use streamkeeper_types::schema::TypeKind;
 
 use super::{time, type_of};
 use crate::error::{Error, Result, error, unsupported};

@@ -8,8 +8,8 @@ mod literal;
 mod time;
 mod write;
 
-use streamkeeper_connectors::schema::{DataType, TypeKind};
 use streamkeeper_pg_catalog::Type;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(crate) use self::binary::text_of;
 pub(crate) use self::literal::{integer, literal};

@@ -9,10 +9,10 @@ use arrow::datatypes::{
     DataType as ArrowType, Date32Type, Decimal128Type, Float32Type, Float64Type, Int32Type, Int64Type,
     Time32MillisecondType,
 };
-use streamkeeper_connectors::encode::JsonValues;
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_formats::encode::JsonValues;
 use streamkeeper_pg_catalog::Type;
 use streamkeeper_sql::zone::Zone;
+use streamkeeper_types::schema::TypeKind;
 
 use super::time::{put, write_date, write_interval, write_time, write_timestamp};
 use super::{DAY_MICROS, EPOCH_DAYS, type_of, with_length};

@@ -2,13 +2,13 @@
 
 use sqlparser::ast::{self, FunctionArg, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::DataType;
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::DataType;
 
 use super::Binder;
 use super::window::{arguments, descriptor};
 use crate::error::SqlError;
 use crate::expr::types;
-use crate::operators::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use crate::parser;
 use crate::plan::{Column, Node, Plan};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::{self, JoinConstraint, JoinOperator, ObjectName, Spanned, TableFactor};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::scope::Scope;
 use super::{Binder, Named, column_names, rename};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Ident, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::from::{name_parts, option_hints, quoted};
 use super::scope::{Scope, suggestion};

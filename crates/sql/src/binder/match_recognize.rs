@@ -10,7 +10,7 @@ use sqlparser::ast::{
     MatchRecognizePattern, MatchRecognizeSymbol, RepetitionQuantifier, RowsPerMatch, Spanned, TableFactor,
 };
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::aggregate::{BoundAggregate, is_aggregate};

@@ -209,7 +209,7 @@ impl<'a> Binder<'a> {
         scope: &Scope,
         clause: &str,
     ) -> Result<ScalarExpr, SqlError> {
-        use streamkeeper_connectors::schema::TypeKind;
+        use streamkeeper_types::schema::TypeKind;
         let bound = self.scalar(expr, scope)?;
         match bound.data_type().kind {
             TypeKind::Boolean => Ok(bound),
@@ -280,7 +280,7 @@ fn no_rowtime(arg: &ast::Expr) -> SqlError {
 /// The expression as `data_type`, where they differ.
 pub(crate) fn implicit_cast(
     expr: ScalarExpr,
-    data_type: &streamkeeper_connectors::schema::DataType,
+    data_type: &streamkeeper_types::schema::DataType,
     span: Span,
 ) -> Result<ScalarExpr, SqlError> {
     if expr.data_type().kind == data_type.kind {

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, LimitClause, OrderByExpr, OrderByKind, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::scope::Scope;

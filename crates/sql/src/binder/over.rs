@@ -9,7 +9,7 @@ use sqlparser::ast::{
     WindowSpec, WindowType,
 };
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
 use super::Binder;
 use super::aggregate::BoundAggregate;

@@ -4,7 +4,7 @@
 //! record takes none but for values that a cast does not hold.
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::implicit_cast;
 use super::insert::{is_implicit, show};

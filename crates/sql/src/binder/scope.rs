@@ -4,7 +4,7 @@
 
 use sqlparser::ast::Ident;
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call, literal_string};

@@ -7,19 +7,18 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{Field, TypeKind};
+use streamkeeper_types::schema::{Field, TypeKind};
 
-use super::Binder;
 use super::aggregate::{Aggregated, BoundAggregate, aggregate_plan, is_aggregate};
 use super::from::{name_parts, refuse_subqueries};
 use super::grouping::{Grouping, expand};
 use super::order::{self, Ordering};
-use super::qualify;
 use super::scope::{Relation, Scope};
 use super::sets::distinct;
 use super::state_ttl::StateTtl;
 use super::subquery::{hold, is_held};
 use super::user_functions::unknown_function;
+use super::{Binder, qualify};
 use crate::error::SqlError;
 use crate::expr::parameter::Parameters;
 use crate::expr::{ScalarExpr, conjuncts};

@@ -4,7 +4,7 @@
 
 use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::aggregate::{Aggregated, aggregate_plan};
 use super::{Binder, cast_columns};

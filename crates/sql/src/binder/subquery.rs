@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use sqlparser::ast::{self, BinaryOperator, Expr, Ident, Query, Spanned, UnaryOperator};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::Binder;
 use super::aggregate::{Aggregated, aggregate_plan, count, single_value};

@@ -6,8 +6,8 @@
 
 use sqlparser::ast::{self, Spanned, TableFactor, TableVersion};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_connectors::table::{is_lookup_source, lookup_sources};
+use streamkeeper_types::schema::TypeKind;
 
 use super::Binder;
 use super::scope::Scope;

@@ -1,7 +1,7 @@
 //! `ALTER TABLE` and `ALTER VIEW`: options, names, columns, keys and watermarks.
 
 use sqlparser::ast::{Ident, ObjectName, Spanned as _};
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 use super::table::{CatalogTable, Column, set_options};
 use super::{Catalog, CatalogObject, Result};

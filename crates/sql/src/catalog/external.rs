@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlparser::ast::Ident;
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::ConnectorError;
 use streamkeeper_connectors::catalog::{Change, ExternalCatalog, ExternalTable};
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::Field;
 
 use super::{
     Catalog, CatalogObject, CatalogTable, Column, ColumnSource, Created, ObjectPath, Result, UniqueKey,

@@ -30,7 +30,7 @@ use std::fmt;
 
 use sqlparser::ast::{ObjectName, Query, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 pub use self::catalogs::DatabasePath;
 use self::catalogs::Entry;
@@ -42,11 +42,10 @@ use self::kept::Kept;
 pub(crate) use self::kept::{Define, Defined};
 pub use self::materialized::Materialized;
 pub(crate) use self::permanent::permanent_path;
-pub use show::DescribeRow;
-pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};
-
 use crate::error::SqlError;
 use crate::parser::{CreateTable, CreateView, Drop, DropKind};
+pub use show::DescribeRow;
+pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};
 
 /// The catalog that every session has, and begins in.
 pub const DEFAULT_CATALOG: &str = "default_catalog";

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 use super::kept::{Define, Definition, Kept};
 use super::{

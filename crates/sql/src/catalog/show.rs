@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
 use sqlparser::ast::{Expr, Ident, VisitMut, VisitorMut};
-use streamkeeper_connectors::schema::{DataType, Field, MAX_LENGTH, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::table::{CatalogTable, Column, ColumnSource};
 use super::{CatalogView, ObjectPath};

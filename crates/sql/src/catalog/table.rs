@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use sqlparser::ast::{Expr, FunctionArguments, Ident, Spanned as _};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::error::SqlError;
 use crate::parser::{ColumnDef, ColumnKind, CreateTable, Distribution, PrimaryKey, Watermark};

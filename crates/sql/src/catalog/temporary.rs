@@ -1,7 +1,7 @@
 //! Tables and views that a program registers: temporary, in the current database, under a name that is taken as it is.
 
 use sqlparser::ast::{Ident, ObjectName, Query};
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 use super::{Catalog, CatalogObject, CatalogTable, CatalogView, Result};
 use crate::parser::to_sql;

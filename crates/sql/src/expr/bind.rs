@@ -8,15 +8,14 @@ mod json;
 mod literals;
 pub(super) mod postgres;
 
-pub(crate) use self::json::is_json;
-
 use sqlparser::ast::{
     self, AccessExpr, BinaryOperator, CaseWhen, CastKind, CeilFloorKind, Expr as Ast, FunctionArg,
     FunctionArgExpr, FunctionArguments, Ident, Spanned, Subscript, TrimWhereField, UnaryOperator,
 };
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
+pub(crate) use self::json::is_json;
 use super::functions::lookup;
 use super::parameter::Parameters;
 use super::types::is_string;
@@ -337,7 +336,7 @@ impl Binder<'_> {
         }
         args.push(match otherwise {
             Some(otherwise) => self.bind(otherwise)?,
-            None => literal_null(streamkeeper_connectors::schema::TypeKind::Null.into()),
+            None => literal_null(streamkeeper_types::schema::TypeKind::Null.into()),
         });
         build("CASE", args, span)
     }

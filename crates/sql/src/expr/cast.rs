@@ -6,17 +6,16 @@ use std::sync::Arc;
 
 use arrow::array::{
     Array, ArrayRef, AsArray, BinaryArray, BooleanArray, Date32Array, Decimal128Array, Float32Array,
-    Float64Array, Int8Array, Int16Array, Int32Array, Int64Array, StringArray, Time32MillisecondArray,
-    new_null_array,
+    Float64Array, Int8Array, Int16Array, Int32Array, Int64Array, ListArray, MapArray, StringArray,
+    StructArray, Time32MillisecondArray, TimestampMicrosecondArray, TimestampMillisecondArray,
+    TimestampNanosecondArray, new_null_array,
 };
-use arrow::array::{ListArray, MapArray, StructArray};
-use arrow::array::{TimestampMicrosecondArray, TimestampMillisecondArray, TimestampNanosecondArray};
 use arrow::buffer::OffsetBuffer;
 use arrow::compute::{cast as arrow_cast, is_null, nullif};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float64Type, Int64Type};
 use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta};
-use streamkeeper_connectors::decode::time_of_program;
-use streamkeeper_connectors::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
+use streamkeeper_formats::decode::time_of_program;
+use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind, time_unit};
 
 use super::cast_text::{double_text, parse_date, parse_decimal, parse_time, parse_timestamp, value_text};
 use super::decimal::{fits, pow10, rescale};

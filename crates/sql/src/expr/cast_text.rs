@@ -6,8 +6,8 @@ use arrow::datatypes::{
     Time32MillisecondType,
 };
 use chrono::{Datelike, NaiveDate, NaiveDateTime, Timelike};
-use streamkeeper_connectors::bitmap::bitmap_text;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::bitmap::bitmap_text;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::temporal::{civil, days_in_month, timestamp_at};
 use crate::zone::Zone;

@@ -3,7 +3,7 @@
 //!
 //! Invariant: `=` between a text and a number is refused, as Flink refuses it: `'07' = 7` has no answer that all expect.
 
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::types::{common_type, is_numeric, is_string};
 use super::{FunctionError, ScalarExpr, cast};

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, BooleanArray, PrimitiveArray, RecordBatch, StringArray, UInt32Array,
+    Array, ArrayRef, AsArray, BinaryArray, BooleanArray, BooleanBuilder, PrimitiveArray, RecordBatch,
+    StringArray, UInt32Array,
 };
-use arrow::array::{BinaryArray, BooleanBuilder};
 use arrow::compute::kernels::zip::zip;
 use arrow::compute::{and_kleene, concat, interleave, or_kleene, take, take_record_batch};
 use arrow::datatypes::ArrowPrimitiveType;
-use streamkeeper_connectors::schema::DataType;
+use streamkeeper_types::schema::DataType;
 
 use super::budget::{self, Frame};
 use super::functions::{Kernel, kernel};

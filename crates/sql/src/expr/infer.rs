@@ -2,15 +2,16 @@
 //!
 //! Invariant: in a built call, both sides of `=` have the same type, and decimal arithmetic has two DECIMAL sides.
 
-use streamkeeper_connectors::schema::{DataType, MAX_LENGTH, TypeKind};
+use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
+use super::cast::can_cast;
 use super::functions::lookup;
 use super::membership::any_of;
 use super::tree::joined;
 use super::types::{
     common_type, decimal_result, exact_digits, is_approximate, is_integer, is_numeric, is_string,
 };
-use super::{ScalarExpr, cast::can_cast, coercion, literal_null};
+use super::{ScalarExpr, coercion, literal_null};
 
 /// Why a call cannot be built; the caller knows the place in the text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int64Array, StringArray};
 use serde_json::Value;
-use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
+use streamkeeper_types::schema::TypeKind;
 
 use super::eval::Args;
 use super::functions::signature::Varies::ByBatch;

@@ -9,7 +9,7 @@ use arrow::buffer::{BooleanBuffer, NullBuffer, OffsetBuffer};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type};
 use foldhash::fast::RandomState;
 use hashbrown::HashSet;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::infer::{FunctionError, built, call, coerce, comparable};
 use super::tree::joined;

@@ -23,6 +23,12 @@ mod tree;
 pub mod types;
 pub(crate) mod watermark;
 
+use std::fmt;
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch};
+use streamkeeper_types::schema::DataType;
+
 pub(crate) use self::cast_text::parse_decimal;
 pub use self::cast_text::shown;
 pub use self::eval::{EvalContext, compile};
@@ -33,13 +39,6 @@ pub use self::literal::{
 };
 pub use self::tree::{and_all, conjuncts, fold};
 pub use self::types::common_type;
-
-use std::fmt;
-use std::sync::Arc;
-
-use arrow::array::{ArrayRef, RecordBatch};
-use streamkeeper_connectors::schema::DataType;
-
 use crate::planning::spend;
 use crate::udf::UserFunction;
 

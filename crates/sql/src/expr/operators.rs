@@ -15,7 +15,7 @@ use arrow::datatypes::{
     ArrowNativeTypeOp, DataType as ArrowType, Decimal128Type, Float32Type, Float64Type, Int8Type, Int16Type,
     Int32Type, Int64Type,
 };
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
 use super::decimal::{divide, fits, multiply, rescale};
 use super::eval::{Args, Col};

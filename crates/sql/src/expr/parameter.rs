@@ -6,11 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use sqlparser::ast::Expr as Ast;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
-
-use super::{ScalarExpr, literal_null};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub use super::bind::postgres::PREFIX as POSTGRES_PREFIX;
+use super::{ScalarExpr, literal_null};
 
 const PREFIX: &str = "$parameter ";
 

@@ -11,7 +11,7 @@ use arrow::datatypes::{
     TimestampMillisecondType, TimestampNanosecondType,
 };
 use chrono::{DateTime, NaiveDateTime};
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
 use super::eval::Args;
 use super::{ColumnarValue, EvalError};

@@ -1,12 +1,11 @@
 //! Looking into and rewriting bound expressions, and their text in a plan.
 
 use std::fmt;
+use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::{Float64Type, Schema};
-use std::sync::Arc;
-
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::functions::lookup;
 use super::functions::signature::Varies;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a derived DECIMAL never has more than 38 digits; when it would, the scale shrinks, but not under 6.
 
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 /// Most digits of a DECIMAL.
 pub(crate) const MAX_PRECISION: u8 = 38;

@@ -223,8 +223,8 @@ impl Operator<RecordBatch, RecordBatch> for Accounted {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_connectors::schema::{DataType, Field};
     use streamkeeper_dataflow::spill::machine::Limit;
+    use streamkeeper_types::schema::{DataType, Field};
 
     use super::*;
     use crate::operators::harness::{Harness, batch};

@@ -111,7 +111,7 @@ impl Operator<RecordBatch, RecordBatch> for ByClock {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
+    use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
     use super::*;
     use crate::operators::harness::{Harness, batch};

@@ -9,13 +9,13 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int64Type, Schema, SchemaRef};
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::join::row_store::RowStore;
 use super::join::{fingerprint, key_types, millis, no_keys};

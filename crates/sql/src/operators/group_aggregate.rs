@@ -10,12 +10,13 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, AsArray, Int8Array, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take;
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int64Type, Schema, SchemaRef};
-use streamkeeper_connectors::schema::to_arrow_schema;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::Room;
 use streamkeeper_dataflow::store::{KeyedShare, Parts};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::to_arrow_schema;
 
 use super::ROW_KIND;
 use super::aggregate::{Aggregates, Changes, Layout, keep_equal};
@@ -23,7 +24,6 @@ use super::group_rows::{Change, GroupRows};
 use super::join::{key_types, no_keys};
 use super::keyed::{ByKey, Declared, Keyed, Used};
 use super::keys::{GroupTable, key_columns};
-use super::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use super::spec::GroupAggregateSpec;
 use crate::batch_size;
 

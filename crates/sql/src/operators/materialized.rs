@@ -9,8 +9,8 @@ use std::collections::{HashMap, VecDeque};
 use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Int8Type, SchemaRef};
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::join::held::Held;
 use super::join::row_store::CapturedChunk;
@@ -158,7 +158,7 @@ mod tests {
 
     use arrow::array::{Int8Array, Int64Array, StringArray};
     use arrow::datatypes::Int64Type;
-    use streamkeeper_connectors::schema::{DataType, TypeKind};
+    use streamkeeper_types::schema::{DataType, TypeKind};
 
     use super::*;
     use crate::operators::ROW_KIND;

@@ -35,7 +35,6 @@ mod parts;
 pub(crate) mod predict;
 pub(crate) mod project;
 pub mod rank;
-pub(crate) mod row_kind;
 pub mod sink_kinds;
 pub mod sort;
 pub mod spec;

@@ -11,17 +11,17 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, BooleanArray, Int8Array, RecordBatch};
 use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Int8Type, SchemaRef};
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::store::Parts;
 use streamkeeper_dataflow::time::MAX_WATERMARK;
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER};
+use streamkeeper_types::schema::Field;
 
 use super::calc::changelog_schema;
 use super::external_sort::{ExternalSort, encode_keys, grouped_by, rows_per_batch};
 use super::materialized::Materialized;
 use super::parts::coalesced;
-use super::row_kind::{DELETE, INSERT, UPDATE_AFTER};
 use super::spec::SortKey;
 
 /// Buffers a changelog until it ends.

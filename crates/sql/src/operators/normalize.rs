@@ -11,19 +11,19 @@ use std::time::Duration;
 use arrow::array::{Array, ArrayRef, AsArray, BinaryArray, Int8Array, RecordBatch, UInt32Array};
 use arrow::compute::{interleave, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_connectors::table::UNCHANGED_COLUMN;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::calc::{changelog_schema, missing_row_kind};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use super::join::{fingerprint, key_types, no_keys};
 use super::keyed::{ByKey, Declared, Keyed, Used};
 use super::keys::{GroupTable, key_columns};
-use super::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use crate::expr::shown;
 use crate::zone::Zone;
 
@@ -255,7 +255,7 @@ impl ByKey for LastRows {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_connectors::schema::{DataType, TypeKind};
+    use streamkeeper_types::schema::{DataType, TypeKind};
 
     use super::*;
     use crate::operators::harness::{Harness, batch};

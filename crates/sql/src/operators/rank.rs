@@ -10,11 +10,12 @@ use arrow::array::{ArrayRef, AsArray, Int8Array, Int64Array, RecordBatch, UInt32
 use arrow::compute::{SortOptions, take_record_batch};
 use arrow::datatypes::{Int8Type, SchemaRef};
 use arrow::row::{RowConverter, Rows, SortField};
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::Field;
 
 use self::ranked::{Content, Kept, Ranked};
 use super::calc::{changelog_schema, missing_row_kind};
@@ -23,7 +24,6 @@ use super::join::row_store::{CapturedChunk, NO_ROW, numbers};
 use super::join::{key_types, no_keys};
 use super::keyed::{ByKey, Declared, Keyed, Used};
 use super::keys::{GroupTable, key_columns};
-use super::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use super::spec::SortKey;
 
 mod ranked;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, BinaryBuilder, BooleanArray, RecordBatch, StringBuilder};
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::filter_record_batch;
-use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::account::{Footprint, SqlOperator};
 
@@ -120,7 +120,7 @@ fn limit(field: &Field) -> Option<Limit> {
         TypeKind::Varbinary(n) => (n, false, true),
         _ => return None,
     };
-    let bounded = length != streamkeeper_connectors::schema::MAX_LENGTH;
+    let bounded = length != streamkeeper_types::schema::MAX_LENGTH;
     bounded.then_some(Limit { length: length as usize, fixed, binary })
 }
 

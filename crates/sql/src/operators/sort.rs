@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use arrow::array::{BooleanArray, RecordBatch};
 use arrow::compute::filter_record_batch;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::metrics::TaskMetrics;
@@ -17,6 +16,7 @@ use streamkeeper_dataflow::state::{RestoredState, SnapshotFn};
 use streamkeeper_dataflow::store::{Captured, KeyedShare, KeyedStore, captured_parts};
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};
 use super::external_sort::{ExternalSort, event_times};

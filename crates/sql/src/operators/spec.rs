@@ -1,9 +1,9 @@
 //! What each operator needs to know. Column indices refer to the operator's input without the row-kind column.
 
-use streamkeeper_connectors::lookup::LookupSource;
-use streamkeeper_connectors::schema::{DataType, Field};
-
 use std::sync::Arc;
+
+use streamkeeper_connectors::lookup::LookupSource;
+use streamkeeper_types::schema::{DataType, Field};
 
 use crate::expr::{EvalContext, ExprRef, ScalarExpr};
 use crate::udf::UserFunction;

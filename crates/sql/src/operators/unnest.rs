@@ -9,9 +9,9 @@ use arrow::array::{Array, ArrayRef, AsArray, Int32Array, OffsetSizeTrait, Record
 use arrow::buffer::NullBuffer;
 use arrow::compute::cast;
 use arrow::datatypes::{DataType as ArrowType, Int32Type, SchemaRef};
-use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::TypeKind;
 
 use super::account::{Footprint, SqlOperator};
 use super::calc::{changelog_schema, failed, missing_row_kind};

@@ -5,7 +5,7 @@
 
 use arrow::array::AsArray;
 use arrow::datatypes::{Int32Type, Int64Type};
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
 use super::{MAX_DEPTH, calc_over, deepest};
 use crate::expr::{ScalarExpr, and_all, conjuncts};

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use sqlparser::ast::{Expr, Ident, ObjectName, Query};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::DataType;
+use streamkeeper_types::schema::DataType;
 
 /// A node with its place in the script.
 #[derive(Debug, Clone, PartialEq)]

@@ -35,8 +35,10 @@ mod types;
 mod views;
 
 use sqlparser::ast::{DataType as AstType, Expr, Query, Spanned as _};
-use streamkeeper_connectors::schema::DataType;
+use streamkeeper_types::schema::DataType;
 
+use crate::error::{ErrorKind, SqlError};
+use crate::planning::bounded;
 pub use ast::*;
 pub(crate) use cursor::MAX_NESTING;
 pub(crate) use dialect::{
@@ -47,9 +49,6 @@ pub use script::parse_script;
 pub(crate) use tokens::{WITHIN, is_word, tokenize};
 pub(crate) use views::quote_time_unit;
 pub use views::{TableArgument, clauses, map_elements, model_argument, table_argument};
-
-use crate::error::{ErrorKind, SqlError};
-use crate::planning::bounded;
 
 /// The type that a type in an expression (`CAST(x AS …)`, `TIMESTAMP '…'`) means.
 ///

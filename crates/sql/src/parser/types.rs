@@ -4,7 +4,7 @@
 //! cannot overflow the stack of whoever walks it.
 
 use sqlparser::tokenizer::{Span, Token, TokenWithSpan, Word};
-use streamkeeper_connectors::schema::{DataType, Field, MAX_LENGTH, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use crate::error::SqlError;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float64Type};
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 use crate::expr::ScalarExpr;
 use crate::operators::keys::widen;

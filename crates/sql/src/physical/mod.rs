@@ -36,16 +36,15 @@ use std::time::Duration;
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::collect::CollectSink;
-use streamkeeper_connectors::filter::Filter;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_connectors::table::{
-    ChangelogSupport, MetadataColumn, ScanRequest, TableDescriptor, create_source, gives_upserts,
-    sink_accepts,
+    ChangelogSupport, ScanRequest, TableDescriptor, create_source, gives_upserts, sink_accepts,
 };
-use streamkeeper_connectors::warnings::Warnings;
 use streamkeeper_dataflow::graph::{JobGraph, Port, Vertex};
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_dataflow::source::WatermarkStrategy;
+use streamkeeper_formats::warnings::Warnings;
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::{Field, MetadataColumn};
 
 use self::digest::{digest, table_text};
 use self::event_time::EventTimeUse;

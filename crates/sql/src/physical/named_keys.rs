@@ -2,11 +2,11 @@
 
 use arrow::array::RecordBatch;
 use serde_json::Value;
-use streamkeeper_connectors::encode::{RowEncoder, TextForm, columns_of};
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::key_group::KeySelector;
+use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
+use streamkeeper_types::schema::Field;
 
 use crate::operators::keys::HashKeys;
 

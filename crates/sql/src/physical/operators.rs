@@ -7,7 +7,8 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::compute::concat;
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::to_arrow_schema;
+use streamkeeper_types::row_kind::UPDATE_BEFORE;
+use streamkeeper_types::schema::to_arrow_schema;
 
 use super::digest::digest;
 use super::join::{Strategy, classify};
@@ -26,7 +27,6 @@ use crate::operators::calc::Calc;
 use crate::operators::change_codes::{FromCodes, ToCodes};
 use crate::operators::inserts::Inserts;
 use crate::operators::join::{IntervalJoin, RegularJoin, WindowJoin};
-use crate::operators::row_kind::UPDATE_BEFORE;
 use crate::operators::spec::{
     CalcSpec, IntervalJoinSpec, JoinKind, LiveCalc, RegularJoinSpec, SortKey, WindowAggregateSpec,
     WindowInput, WindowJoinSpec, WindowKind, WindowRankSpec, WindowTableFunctionSpec,

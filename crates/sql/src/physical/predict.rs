@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use streamkeeper_connectors::schema::to_arrow_schema;
+use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Builder;
 use super::operators::refuse_changes;

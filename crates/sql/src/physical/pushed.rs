@@ -2,8 +2,8 @@
 
 use arrow::array::{Array, ArrayRef};
 use arrow::compute::cast;
-use streamkeeper_connectors::filter::{Comparison, Filter};
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::filter::{Comparison, Filter};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::expr::{ScalarExpr, conjuncts};
 

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 use super::digest::{digest, table_text};
 use crate::optimizer::calc_over;

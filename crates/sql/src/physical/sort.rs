@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::ConnectorError;
 use streamkeeper_connectors::table::{ScanRequest, create_source};
+use streamkeeper_types::ConnectorError;
 
 use super::digest::{digest, table_text};
 use super::stream::Stream;

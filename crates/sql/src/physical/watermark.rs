@@ -16,11 +16,11 @@ use arrow::datatypes::{
 use streamkeeper_dataflow::source::{Cut, WatermarkAlignment, WatermarkGenerator, WatermarkStrategy};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::DELETE;
 
 use super::event_time::{EventTimeUse, LateRows};
 use crate::expr::{ColumnarValue, ExprRef};
 use crate::operators::calc::missing_row_kind;
-use crate::operators::row_kind::DELETE;
 
 /// The largest value of an expression so far; rows for which it is NULL say nothing about time.
 #[derive(Debug, Clone)]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use streamkeeper_connectors::warnings::Warnings;
 use streamkeeper_dataflow::config::parse_duration;
 use streamkeeper_dataflow::source::WatermarkAlignment;
+use streamkeeper_formats::warnings::Warnings;
 
 use crate::error::{ErrorKind, SqlError};
 use crate::plan::Table;

@@ -3,7 +3,7 @@
 //!
 //! Invariant: the plan begins with the columns that it had; those that the conditions need are behind them.
 
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
 use super::columns::Read;
 use super::{Node, Plan, column};

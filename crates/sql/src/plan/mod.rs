@@ -16,7 +16,7 @@ pub(crate) mod versions;
 use std::sync::Arc;
 use std::time::Duration;
 
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use self::pattern::Pattern;
 pub(crate) use self::table::Table;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_connectors::table::gives_changes;
 use streamkeeper_dataflow::graph::Port;
+use streamkeeper_types::schema::Field;
 
 use crate::catalog::materialized;
 use crate::expr::ScalarExpr;

@@ -1,7 +1,7 @@
 //! CREATE and ALTER of tables and views. The catalog takes a declaration once its columns have types.
 
 use sqlparser::ast::{ObjectName, Spanned};
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 use super::tables::CatalogNames;
 use super::{Result, Session, tables};

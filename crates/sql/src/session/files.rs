@@ -9,9 +9,9 @@ use std::sync::Mutex;
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::ConnectorError;
-use streamkeeper_connectors::infer::{InferredTable, infer_table};
-use streamkeeper_connectors::schema::{Field, TypeKind};
+use streamkeeper_formats::infer::{InferredTable, infer_table};
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::{Found, Result, Session};
 use crate::binder::quoted;

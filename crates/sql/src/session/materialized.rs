@@ -11,8 +11,8 @@ use std::time::Duration;
 use arrow::array::AsArray;
 use arrow::datatypes::Int64Type;
 use sqlparser::ast::{Expr, ObjectName, Query, Spanned};
-use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_dataflow::config::CHECKPOINT_INTERVAL;
+use streamkeeper_types::schema::TypeKind;
 
 use super::table_as::insert_of;
 use super::{PlannedJob, Result, Session, StatementResult, tables};

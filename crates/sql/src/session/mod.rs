@@ -29,12 +29,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use sqlparser::ast::{Query, Spanned};
 use sqlparser::tokenizer::Span;
 use streamkeeper_connectors::collect::{CollectSink, RowConsumer};
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_connectors::table::{TableDescriptor, earlier_output};
-use streamkeeper_connectors::warnings::Warnings;
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_dataflow::results::Results;
 use streamkeeper_files::settings::{configure, is_setting};
+use streamkeeper_formats::warnings::Warnings;
+use streamkeeper_types::schema::Field;
 
 pub use self::functions::function_names;
 pub use self::materialized::{Materializing, TableJob, Wish};

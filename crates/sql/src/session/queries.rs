@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sqlparser::ast::{Query, Spanned};
-use streamkeeper_connectors::schema::{DataType, Field};
+use streamkeeper_types::schema::{DataType, Field};
 
 use super::{PlannedJob, QueryRows, Result, Session, StatementResult};
 use crate::binder::Binder;

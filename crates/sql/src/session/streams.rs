@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use arrow::array::RecordBatch;
 use sqlparser::ast::{Expr, Ident, ObjectName, Query, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::graph::{JobGraph, Port};
+use streamkeeper_types::schema::Field;
 
 use super::{Result, Session};
 use crate::binder::record::to_record;

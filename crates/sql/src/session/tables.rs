@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use sqlparser::ast::{Ident, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_connectors::table::{metadata_keys, metadata_type};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use crate::binder::scope::Scope;
 use crate::binder::{Binder, Named, Names};
@@ -18,10 +18,9 @@ use crate::expr::{EvalContext, ScalarExpr, cast};
 use crate::parser::CreateTable;
 use crate::plan::table::{Metadata, Table, TableColumn, Watermark};
 use crate::plan::{Column, column};
-use crate::session::Found;
-use crate::session::files;
 use crate::session::materialized::scan_hints;
 use crate::session::streams::RegisteredStream;
+use crate::session::{Found, files};
 
 /// Finds what the binder asks for.
 pub(super) struct CatalogNames<'a> {

@@ -6,8 +6,8 @@ use std::marker::PhantomData;
 
 use arrow::array::{Array, ArrayRef};
 use arrow::buffer::NullBuffer;
-use streamkeeper_connectors::record::{ConnectorError, FieldValue};
-use streamkeeper_connectors::schema::DataType;
+use streamkeeper_types::record::{ConnectorError, FieldValue};
+use streamkeeper_types::schema::DataType;
 
 use super::{Evaluate, Shape, Signature, UserFunction};
 use crate::expr::EvalError;

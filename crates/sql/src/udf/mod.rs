@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use arrow::array::ArrayRef;
 use sqlparser::ast::Spanned;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub(crate) use self::named::Languages;
 pub use self::named::UserFunctions;

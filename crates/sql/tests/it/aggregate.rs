@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::time::MAX_WATERMARK;
 use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::window::{Random, call, field};
 

@@ -1,11 +1,11 @@
 use std::sync::Arc;
 
 use arrow::array::{Int64Array, RecordBatch};
-use streamkeeper_connectors::schema::DataType;
 use streamkeeper_sql::expr::{ColumnarValue, EvalError, Expr, ExprRef};
 use streamkeeper_sql::operators::calc::Calc;
 use streamkeeper_sql::operators::harness::{Harness, batch, rows};
 use streamkeeper_sql::operators::spec::CalcSpec;
+use streamkeeper_types::schema::DataType;
 
 use crate::join_support::{Column, Less, bigint, string};
 

@@ -1,6 +1,6 @@
-use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{bigint, string};
 

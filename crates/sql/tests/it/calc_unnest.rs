@@ -5,10 +5,10 @@ use arrow::array::{
     StringBuilder, StructBuilder,
 };
 use arrow::datatypes::Field as ArrowField;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind, to_arrow_schema};
 use streamkeeper_sql::operators::harness::Harness;
 use streamkeeper_sql::operators::spec::UnnestSpec;
 use streamkeeper_sql::operators::unnest::Unnest;
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use crate::join_support::{Column, bigint, string};
 

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use arrow::array::{Array, AsArray, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::Schema;
 use sqlparser::ast::Ident;
-use streamkeeper_connectors::schema::DataType;
 use streamkeeper_sql::config;
 use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::expr::bind::{Scope, bind_expr};
 use streamkeeper_sql::expr::{ColumnarValue, EvalContext, ScalarExpr, cast, compile};
 use streamkeeper_sql::parser::{parse_expression, parse_script};
 use streamkeeper_sql::session::{Session, StatementResult, function_names};
+use streamkeeper_types::schema::DataType;
 
 struct NoColumns;
 

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use arrow::array::{AsArray, RecordBatch};
 use streamkeeper_connectors::lookup::{AskedTable, Cache, LookupSource, LookupTable};
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::join::LookupJoin;
 use streamkeeper_sql::operators::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec};
+use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Column, Less, bigint, string};
 
@@ -275,12 +275,11 @@ impl streamkeeper_sql::expr::Expr for Positive {
         Ok(streamkeeper_sql::expr::ColumnarValue::Array(Arc::new(mask)))
     }
 
-    fn data_type(&self) -> &streamkeeper_connectors::schema::DataType {
-        static BOOLEAN: streamkeeper_connectors::schema::DataType =
-            streamkeeper_connectors::schema::DataType {
-                kind: streamkeeper_connectors::schema::TypeKind::Boolean,
-                nullable: true,
-            };
+    fn data_type(&self) -> &streamkeeper_types::schema::DataType {
+        static BOOLEAN: streamkeeper_types::schema::DataType = streamkeeper_types::schema::DataType {
+            kind: streamkeeper_types::schema::TypeKind::Boolean,
+            nullable: true,
+        };
         &BOOLEAN
     }
 }

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_sql::operators::harness::{Harness, batch, rows};
 use streamkeeper_sql::operators::join::RegularJoin;
 use streamkeeper_sql::operators::spec::{JoinKind, JoinSpec, RegularJoinSpec};
+use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Less, Random, bigint, lines, sorted, string};
 

@@ -4,7 +4,6 @@
 use arrow::array::{AsArray, BooleanArray, RecordBatch};
 use arrow::compute::kernels::cmp;
 use arrow::datatypes::Int64Type;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
 use streamkeeper_dataflow::operator::Operator;
@@ -12,6 +11,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_sql::expr::{ColumnarValue, EvalError, Expr};
 use streamkeeper_sql::operators::harness::Harness;
 use streamkeeper_sql::operators::keys::HashKeys;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 /// A column of the input.
 #[derive(Debug)]

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use arrow::array::{AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::Int64Type;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind, to_arrow_schema};
 use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_dataflow::operator::Operator;
 use streamkeeper_sql::config;
@@ -14,6 +13,7 @@ use streamkeeper_sql::operators::calc::Calc;
 use streamkeeper_sql::operators::spec::{CalcSpec, LiveCalc};
 use streamkeeper_sql::parser::parse_script;
 use streamkeeper_sql::session::{Session, StatementResult};
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 const DDL: &str = "
 CREATE TABLE bid (auction BIGINT, price BIGINT, channel STRING) WITH ('connector' = 'datagen', 'number-of-rows' = '1');

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_dataflow::operator::{Operator, OperatorContext};
 use streamkeeper_dataflow::state::{RestoredState, StateWriter};
 use streamkeeper_dataflow::time::ManualClock;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::match_recognize::pattern::{Element, Skip};
 use streamkeeper_sql::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::join_support::{Cluster, Random, at, lines, sorted, string, timestamp};
 

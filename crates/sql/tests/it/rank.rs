@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::rank::{Rank, RankSpec};
 use streamkeeper_sql::operators::spec::{SortKey, WindowRankSpec};
 use streamkeeper_sql::operators::window_rank::WindowRank;
+use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Random, at, bigint, lines, sorted, string, timestamp};
 

@@ -1,9 +1,9 @@
 //! ORDER BY, OFFSET and FETCH of a whole result.
 
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::sort::{Sort, SortSpec};
 use streamkeeper_sql::operators::spec::SortKey;
+use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Cluster, Random, at, bigint, lines, string, timestamp};
 

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::operator::Operator;
 use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
@@ -13,6 +12,7 @@ use streamkeeper_sql::operators::join::RegularJoin;
 use streamkeeper_sql::operators::spec::{
     AggregateCall, AggregateFunction, GroupAggregateSpec, JoinKind, JoinSpec, RegularJoinSpec,
 };
+use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Less, Random, bigint, lines, sorted, string};
 use crate::window::call;

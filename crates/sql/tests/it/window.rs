@@ -1,6 +1,5 @@
 //! Window aggregation and the window table functions.
 
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_dataflow::state::StateSegment;
 use streamkeeper_dataflow::time::MAX_WATERMARK;
 use streamkeeper_sql::operators::harness::{Harness, batch};
@@ -9,6 +8,7 @@ use streamkeeper_sql::operators::spec::{
     WindowTableFunctionSpec,
 };
 use streamkeeper_sql::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 pub(crate) fn field(name: &str, kind: TypeKind) -> Field {
     Field::new(name, kind.into())

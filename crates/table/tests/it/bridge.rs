@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
 use serde::{Deserialize, Serialize};
-use streamkeeper_connectors::record::{Changelog, Decimal, Row, RowKind};
 use streamkeeper_dataflow::graph::JobGraph;
 use streamkeeper_derive::Record;
 use streamkeeper_table::bridge::add_query;
+use streamkeeper_types::record::{Changelog, Decimal, Row, RowKind};
 
 use crate::support::Job;
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use chrono::{DateTime, NaiveDateTime, Utc};
 use serde::{Deserialize, Serialize};
-use streamkeeper_connectors::record::{Changelog, Record as _, Row, RowKind};
 use streamkeeper_datastream::state::ValueState;
 use streamkeeper_datastream::{
     Collector, KeyedContext, KeyedProcessFunction, OpenContext, Result, StreamExecutionEnvironment,
@@ -14,6 +13,7 @@ use streamkeeper_datastream::{
 use streamkeeper_derive::Record;
 use streamkeeper_sql::session::StatementResult;
 use streamkeeper_table::{Error, StreamTableEnvironment};
+use streamkeeper_types::record::{Changelog, Record as _, Row, RowKind};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, Record)]
 struct Click {

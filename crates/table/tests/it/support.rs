@@ -3,7 +3,6 @@
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 
-use streamkeeper_connectors::record::StreamRow;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::{Batch, Records};
 use streamkeeper_dataflow::config::Config;
@@ -21,6 +20,7 @@ use streamkeeper_sql::error::SqlError;
 use streamkeeper_sql::parser::{Statement, parse_script};
 use streamkeeper_sql::session::{BoundQuery, Session};
 use streamkeeper_table::bridge::{Output, register};
+use streamkeeper_types::record::StreamRow;
 
 /// A session and the graph that it plans into.
 pub(crate) struct Job {

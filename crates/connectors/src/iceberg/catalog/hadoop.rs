@@ -15,7 +15,7 @@ use super::super::storage::{MAX_DOCUMENT_BYTES, Storage};
 use super::super::table::Table;
 use super::super::uuid;
 use super::Catalog;
-use crate::connector::Given;
+use crate::api::connector::Given;
 
 /// What the name of metadata ends with; the first is written.
 const ENDS: [&str; 2] = [".metadata.json", ".gz.metadata.json"];

@@ -11,16 +11,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::declared::{Declared, needless, secret, text};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
 
 use self::hadoop::Hadoop;
 use self::rest::Rest;
 use super::format::metadata::{NewTable, Update};
 use super::table::Table;
-use crate::connector::Given;
-use crate::declared::{Declared, needless, secret, text};
-use crate::error::ConnectorError;
-use crate::options::Options;
-use crate::table::TableDescriptor;
+use crate::api::connector::Given;
+use crate::api::table::TableDescriptor;
 
 pub(super) const OPTIONS: &[Declared] = &[
     text("catalog-type", "required", "`rest` or `hadoop`; or `catalog-impl` with the class of one of them"),

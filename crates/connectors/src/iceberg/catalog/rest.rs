@@ -15,7 +15,7 @@ use super::super::format::schema::items;
 use super::super::storage::{MAX_DOCUMENT_BYTES, Storage};
 use super::super::table::Table;
 use super::Catalog;
-use crate::connector::Given;
+use crate::api::connector::Given;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait before a question is asked again. What changes something is sent once.

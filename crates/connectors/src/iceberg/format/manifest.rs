@@ -4,12 +4,12 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use streamkeeper_formats::avro::container::{self, Datum};
 
 use super::literal::{Literal, Partition, unscaled};
 use super::metadata::{Metadata, Snapshot};
 use super::partition::Spec;
 use super::schema::Type;
-use crate::formats::avro::container::{self, Datum};
 
 /// What is in a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::partition::{FIRST_FIELD_ID, PartitionField, Spec, Transform};
 use super::schema::{Column, Schema, Type, int, items};
-use crate::catalog::ExternalTable;
-use crate::connector::Given;
+use crate::api::catalog::ExternalTable;
+use crate::api::connector::Given;
 
 /// The branch that is the table.
 pub(crate) const MAIN: &str = "main";

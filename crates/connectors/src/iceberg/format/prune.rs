@@ -3,12 +3,12 @@
 //! Invariant: where anything is unknown, the file is read.
 
 use arrow::datatypes::{DataType, TimeUnit};
+use streamkeeper_types::filter::{Comparison, Filter};
 
 use super::literal::{Literal, literals, of_bound};
 use super::manifest::{File, Manifest};
 use super::partition::{Spec, Transform};
 use super::schema::{Column, Type};
-use crate::filter::{Comparison, Filter};
 
 /// The values of a column that wanted rows have: none is NULL, and none is outside of these bounds.
 #[derive(Debug, Clone)]

@@ -3,8 +3,7 @@
 use std::fmt;
 
 use serde_json::{Value, json};
-
-use crate::schema::{DataType, Field, MAX_LENGTH, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 /// A type of Iceberg.
 #[derive(Debug, Clone, PartialEq)]

@@ -1,8 +1,9 @@
 //! Which snapshots are read, by a table's options (pure).
 
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+
 use super::super::format::metadata::{MAIN, Metadata, Snapshot};
-use crate::error::ConnectorError;
-use crate::options::Options;
 
 pub(super) const STRATEGIES: &[&str] = &[
     "TABLE_SCAN_THEN_INCREMENTAL",

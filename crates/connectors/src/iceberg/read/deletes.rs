@@ -9,6 +9,7 @@ use arrow::datatypes::Int64Type;
 use arrow::row::{RowConverter, SortField};
 use roaring::RoaringTreemap;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::schema::Field;
 
 use super::super::format::literal::Partition;
 use super::super::format::manifest::{Content, File};
@@ -16,7 +17,6 @@ use super::super::format::schema::{Column, position_columns};
 use super::super::table::Table;
 use super::plan::{Task, check_readable};
 use super::rows::{Chunk, Rows};
-use crate::schema::Field;
 
 /// Of the keys that a reader holds, and what each takes beside itself.
 const MAX_KEY_BYTES: usize = 2 << 30;

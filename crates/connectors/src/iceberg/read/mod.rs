@@ -21,19 +21,19 @@ use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Source, SourceReader, SplitEnumerator};
+use streamkeeper_formats::declared::{Declared, choice, flag, needless, text};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::Field;
 
 use self::choice::Choice;
 use self::plan::Scan;
 use self::reader::{Follow, Reader, Work};
 use self::snapshots::Snapshots;
 use super::catalog::Place;
-use crate::declared::{Declared, choice, flag, needless, text};
-use crate::error::ConnectorError;
-use crate::filter::Filter;
-use crate::options::Options;
-use crate::schema::Field;
+use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
-use crate::table::{ScanRequest, ScanTable, TableDescriptor};
 
 pub(super) const OPTIONS: &[Declared] = &[
     text("snapshot-id", "the current one", "reads the table as this snapshot has it"),

@@ -4,6 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::{OperatorResult, notice};
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::Field;
 
 use super::super::format::literal::Partition;
 use super::super::format::manifest::{Entry, File, Status};
@@ -13,8 +15,6 @@ use super::super::format::schema::Column;
 use super::super::table::Table;
 use super::Wish;
 use super::choice::Span;
-use crate::filter::Filter;
-use crate::schema::Field;
 
 /// Files that one query reads: each is in its checkpoints until it has been read.
 const MAX_FILES: usize = 1_000_000;

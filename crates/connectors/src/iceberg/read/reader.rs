@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::source::{Poll, SourceReader, Split};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Wish;
@@ -20,7 +21,6 @@ use super::choice::Span;
 use super::deletes::Deletes;
 use super::plan::{Scan, Task};
 use super::rows::Rows;
-use crate::schema::{Field, to_arrow_schema};
 
 /// What a split is. Checkpoints hold it, by the order of its variants and fields.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -9,6 +9,10 @@ use arrow::error::ArrowError;
 use parquet::arrow::{PARQUET_FIELD_ID_META_KEY, parquet_to_arrow_schema};
 use serde_json::Value;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_formats::codec::BATCH_ROWS;
+use streamkeeper_formats::parquet::{ParquetFile, ParquetOptions, ParquetRows, Wanted, held};
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::super::format::literal::Literal;
 use super::super::format::partition::Transform;
@@ -16,10 +20,6 @@ use super::super::format::schema::{Column, items};
 use super::super::storage::shown;
 use super::super::table::Table;
 use super::plan::Task;
-use crate::filter::Filter;
-use crate::formats::BATCH_ROWS;
-use crate::formats::parquet::{ParquetFile, ParquetOptions, ParquetRows, Wanted, held};
-use crate::schema::{DataType, Field, TypeKind};
 
 /// The name of a column that no file has.
 const ABSENT: &str = "\0";

@@ -10,11 +10,11 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::parquet::held;
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::super::catalog::Place;
 use super::super::format::metadata::Snapshot;
-use crate::formats::parquet::held;
-use crate::schema::{DataType, Field, TypeKind, to_arrow_schema};
 use crate::split_queue::SplitQueue;
 
 /// What its name ends with.

@@ -25,7 +25,7 @@ use super::super::uuid;
 use super::snapshot::Draft;
 use super::writer::Round;
 use super::{Target, check_writable};
-use crate::connector::Given;
+use crate::api::connector::Given;
 
 /// Keys of a summary: the commit, the sink and run of which it is, and its checkpoint.
 const COMMIT: &str = "streamkeeper.commit-id";

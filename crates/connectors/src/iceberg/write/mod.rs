@@ -20,18 +20,18 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::config::secret::is_secret;
 use streamkeeper_dataflow::operator::OperatorFactory;
 use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_formats::declared::{Declared, choice, flag, text};
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
 
 use self::committer::IcebergSink;
 use self::writer::Writer;
 use super::catalog::{Place, is_of_catalog};
 use super::format::metadata::{MAIN, NewTable};
 use super::table::Table;
-use crate::catalog::ExternalTable;
-use crate::connector::Given;
-use crate::declared::{Declared, choice, flag, text};
-use crate::error::ConnectorError;
-use crate::options::Options;
-use crate::table::{ChangelogSupport, SinkRequest, TableDescriptor};
+use crate::api::catalog::ExternalTable;
+use crate::api::connector::Given;
+use crate::api::table::{ChangelogSupport, SinkRequest, TableDescriptor};
 
 pub(super) const OPTIONS: &[Declared] = &[
     flag(

@@ -12,7 +12,7 @@ use super::super::format::manifest::{Content, Entry, File, Manifest, Status, wri
 use super::super::format::metadata::{MAIN, Snapshot};
 use super::super::table::Table;
 use super::super::uuid;
-use crate::connector::Given;
+use crate::api::connector::Given;
 
 /// Small manifests are merged when there are so many of a kind, so that a snapshot's list does not grow with each commit.
 const MERGE_COUNT: usize = 100;

@@ -9,9 +9,9 @@ use arrow::array::{
 use arrow::datatypes::{DataType, Field, FieldRef, Time32MillisecondType, Time64MicrosecondType, TimeUnit};
 use arrow::error::ArrowError;
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+use streamkeeper_formats::parquet::held;
 
 use super::super::format::schema::{Column, Type};
-use crate::formats::parquet::held;
 
 fn wrong(why: String) -> ArrowError {
     ArrowError::InvalidArgumentError(why)

@@ -18,6 +18,7 @@ use arrow::row::{RowConverter, Rows, SortField};
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::BATCH_ROWS;
 
 use super::super::format::literal::{Literal, Partition, literals};
 use super::super::format::manifest::{Content, File};
@@ -28,7 +29,6 @@ use super::super::uuid;
 use super::file::{Layout, OpenFile};
 use super::stored::stored;
 use super::{Target, check_format, is_upsert};
-use crate::formats::BATCH_ROWS;
 
 /// A file is in memory until it ends.
 const MAX_FILE_BYTES: usize = 128 << 20;

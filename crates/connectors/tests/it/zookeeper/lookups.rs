@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_connectors::lookup::LookupTable;
-use streamkeeper_connectors::schema::{DataType, Field};
 use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_lookup};
 use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_types::schema::{DataType, Field};
 use streamkeeper_zookeeper::{CreateMode, block_on};
 
 use super::server::{Other, quorum, server};

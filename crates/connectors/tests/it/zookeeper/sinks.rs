@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int8Array, Int64Array, RecordBatch, StringArray};
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_connectors::table::{SinkRequest, TableDescriptor, create_sink};
 use streamkeeper_dataflow::sink::Sink;
 use streamkeeper_keeper::server::Keeper;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::server::{Other, quorum, server};
 use crate::harness::context;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{DataType as ArrowType, Int8Type, Int32Type, Int64Type};
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
-use streamkeeper_connectors::table::{MetadataColumn, ScanRequest, TableDescriptor, create_source};
+use streamkeeper_connectors::table::{ScanRequest, TableDescriptor, create_source};
 use streamkeeper_dataflow::source::Source;
 use streamkeeper_keeper::server::Keeper;
+use streamkeeper_types::schema::{DataType, Field, MetadataColumn, TypeKind};
 
 use super::server::{Following, Other, quorum, server};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, BinaryArray, Decimal128Array, Float64Array};
 use sqlparser::ast::{DataType as AstType, Expr as Ast, Value};
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::error::SqlError;
 use crate::expr::cast_text::parse_date;

@@ -3,7 +3,7 @@
 //! The server of its protocol writes these calls into the queries of its clients, as `` `$PG name`(…) ``. So a view that such a query reads keeps Flink's
 //! meaning.
 
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use crate::expr::types::{is_approximate, is_integer, is_string};
 use crate::expr::{

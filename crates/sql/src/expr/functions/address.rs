@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array};
 use arrow::datatypes::Int64Type;
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
 use super::signature::Nulls::Always;
 use super::signature::{Function, function, string};

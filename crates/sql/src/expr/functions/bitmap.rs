@@ -7,16 +7,15 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, BinaryArray, Int32Builder, Int64Array, ListBuilder};
 use arrow::datatypes::Int32Type;
 use roaring::RoaringBitmap;
-use streamkeeper_connectors::bitmap::bitmap_text;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::bitmap::bitmap_text;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::signature::Nulls::OfArguments;
 use super::signature::{Function, Typed, bytes, function, inferred, nullable, string};
 use super::string::texts;
-use crate::expr::budget;
 use crate::expr::eval::Args;
 use crate::expr::infer::{FunctionError, coerce};
-use crate::expr::{EvalError, ScalarExpr};
+use crate::expr::{EvalError, ScalarExpr, budget};
 
 const fn combines(name: &'static str, about: &'static str, kernel: super::Kernel) -> Function {
     function(name, about, "PP", |_| TypeKind::Bitmap, OfArguments, kernel)

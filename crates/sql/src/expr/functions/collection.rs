@@ -2,7 +2,7 @@
 //!
 //! Invariant: arrays of one call have the same element type, and an element that is looked for has it too.
 
-use streamkeeper_connectors::schema::{DataType, Field, MAX_LENGTH, TypeKind};
+use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use super::signature::Nulls::OfArguments;
 use super::signature::{Function, Typed, function, inferred, nullable};

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use arrow::array::{Array, AsArray, StringArray};
-use streamkeeper_connectors::schema::DataType;
+use streamkeeper_types::schema::DataType;
 
 use super::signature::{Function, nullable, written};
 use crate::expr::infer::{FunctionError, built, case, coerce, wrong_types};

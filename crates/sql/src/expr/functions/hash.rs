@@ -8,8 +8,8 @@ use arrow::datatypes::{DataType as ArrowType, Int32Type, Int64Type};
 use md5::Md5;
 use sha1::Sha1;
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
-use streamkeeper_connectors::schema::TypeKind;
 use streamkeeper_text::base64;
+use streamkeeper_types::schema::TypeKind;
 
 use super::signature::Nulls::{Always, OfArguments};
 use super::signature::{Function, bytes, function, string};

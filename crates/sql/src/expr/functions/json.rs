@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, ListBuilder, StringBuilder};
 use arrow::datatypes::Float32Type;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
 use streamkeeper_text::base64;
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::json_path::Path;
 use super::json_text::{Json, number, utf16_order, write_text};

@@ -9,7 +9,7 @@ use arrow::array::{Array, ArrayRef, AsArray, Int32Array, ListArray, MapArray, St
 use arrow::buffer::{NullBuffer, OffsetBuffer};
 use arrow::compute::interleave;
 use arrow::datatypes::{DataType as ArrowType, Int32Type};
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
 use super::lists::{Lists, Place, encoded, pick, place};
 use crate::expr::eval::Args;

@@ -4,15 +4,14 @@
 
 use arrow::array::{ArrayRef, AsArray};
 use arrow::datatypes::{Date32Type, Float32Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type};
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::signature::Nulls::Always;
 use super::signature::{Function, function, string};
 use super::string::texts;
-use crate::expr::EvalError;
-use crate::expr::budget;
 use crate::expr::cast_text::{double_text, float_text, value_text};
 use crate::expr::eval::Args;
+use crate::expr::{EvalError, budget};
 
 /// How wide a piece may be made.
 const MAX_WIDTH: usize = 1 << 20;

@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
-use arrow::array::MapFieldNames;
-use arrow::array::{ArrayRef, AsArray, BooleanArray, Int32Array, ListBuilder, MapBuilder, StringBuilder};
+use arrow::array::{
+    ArrayRef, AsArray, BooleanArray, Int32Array, ListBuilder, MapBuilder, MapFieldNames, StringBuilder,
+};
 use arrow::datatypes::Int32Type;
 use regex::Regex;
-use streamkeeper_connectors::schema::{DataType, MAX_LENGTH, TypeKind};
+use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::pattern::{Patterns, similar};
 use super::signature::Nulls::{Always, OfArguments};

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an argument is coerced to the type its letter stands for before anything else sees it.
 
-use streamkeeper_connectors::schema::{DataType, MAX_LENGTH, TypeKind};
+use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::Kernel;
 use crate::expr::ScalarExpr;

@@ -5,9 +5,8 @@ mod parts;
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, Int32Array, StringArray, StringBuilder};
-use arrow::datatypes::DataType as ArrowType;
-use arrow::datatypes::Int32Type;
-use streamkeeper_connectors::schema::{MAX_LENGTH, TypeKind};
+use arrow::datatypes::{DataType as ArrowType, Int32Type};
+use streamkeeper_types::schema::{MAX_LENGTH, TypeKind};
 
 use self::parts::{instr, locate, split, split_index};
 use super::signature::Nulls::{Always, Never, OfArguments, OfFirst};

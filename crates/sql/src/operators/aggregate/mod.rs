@@ -38,13 +38,13 @@ use arrow::datatypes::{DataType as ArrowType, Field as ArrowField};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::{Room, Wide};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, interrupt};
+use streamkeeper_types::row_kind::{DELETE, UPDATE_BEFORE};
 
 use self::distinct::Values;
 pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};
 pub(crate) use self::selection::Places;
 use self::selection::{Selection, different};
-use super::row_kind::{DELETE, UPDATE_BEFORE};
 use super::spec::{AggregateCall, AggregateFunction};
 use crate::batch_size::array_bytes;
 

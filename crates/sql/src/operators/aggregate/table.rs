@@ -2,8 +2,8 @@
 //! accumulator.
 
 use arrow::datatypes::DataType as ArrowType;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use super::types::{
     any, averaged, concatenated, counted, gathered, listed, of_bitmaps, of_numbers, optional, ordered_type,

@@ -1,6 +1,6 @@
 //! The result types of aggregate functions, as Flink derives them, of the argument's type. `None`: they do not take it.
 
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 pub(super) fn counted(_: &DataType) -> Option<DataType> {
     Some(DataType::from(TypeKind::BigInt).not_null())

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, Int8Array, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::{Field as ArrowField, Int8Type, Schema};
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_dataflow::checkpoint::increment::Parts;
 use streamkeeper_dataflow::checkpoint::manifest::StateEntry;
 use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, range_of};
@@ -18,6 +17,7 @@ use streamkeeper_dataflow::spill::memory::StateMemory;
 use streamkeeper_dataflow::state::{RestoredState, StateSegment, StateWriter};
 use streamkeeper_dataflow::time::{ManualClock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 pub use self::text::show;
 use super::ROW_KIND;

@@ -9,10 +9,10 @@ use arrow::array::{Array, ArrayRef, AsArray, Int8Array, RecordBatch, UInt32Array
 use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema};
 use streamkeeper_connectors::lookup::{AskedTable, Cache};
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
-use streamkeeper_connectors::table::ROW_KIND_COLUMN;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::held::Held;
 use super::lookup::computed;

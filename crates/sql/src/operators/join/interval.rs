@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int32Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::output::{Joined, OUTPUT_ROWS, any_null, key_types, no_keys, pair_ranges, take_rows};
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};

@@ -7,8 +7,8 @@ use arrow::array::{
     Array, ArrayRef, BooleanArray, BooleanBuilder, Int8Array, RecordBatch, RecordBatchOptions,
 };
 use arrow::datatypes::{DataType as ArrowType, Schema, SchemaRef};
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::row_store::{NO_ROW, RowStore};
 use crate::batch_size::{self, row_bytes, widest_row};

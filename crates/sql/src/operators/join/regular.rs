@@ -13,6 +13,7 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::wide::{Room, is_good_part};
 use streamkeeper_dataflow::store::Parts;
 use streamkeeper_dataflow::{OperatorResult, interrupt};
+use streamkeeper_types::row_kind::INSERT;
 
 use super::held::Held;
 use super::output::{OUTPUT_ROWS, any_null, key_types, no_keys};
@@ -22,7 +23,6 @@ use super::wide::WideRows;
 use crate::operators::calc::missing_row_kind;
 use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::operators::row_kind::INSERT;
 use crate::operators::spec::{JoinKind, RegularJoinSpec};
 
 /// Partners looked up before they are used.

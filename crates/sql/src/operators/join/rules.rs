@@ -7,12 +7,12 @@
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_BEFORE};
 
 use super::held::Held;
 use super::output::{Joined, pair_ranges, take_rows};
 use super::row_store::NO_ROW;
 use crate::operators::keys::NO_GROUP;
-use crate::operators::row_kind::{DELETE, INSERT, UPDATE_BEFORE};
 use crate::operators::spec::{JoinKind, JoinSpec};
 
 /// See the module.

@@ -6,11 +6,11 @@ use arrow::datatypes::{
     DataType as ArrowType, TimeUnit, TimestampMicrosecondType, TimestampMillisecondType,
     TimestampNanosecondType,
 };
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::key_group::{KeptKeyGroups, KeySelector};
 use streamkeeper_dataflow::renumbering::shrink;
 use streamkeeper_dataflow::store::{self, Captured};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
 
 use super::row_store::CapturedChunk;
 use crate::operators::keys::HashKeys;

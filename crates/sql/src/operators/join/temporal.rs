@@ -19,6 +19,7 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::output::{Candidates, Joined, OUTPUT_ROWS, any_null, key_types, no_keys};
 use super::row_store::{CapturedChunk, RowStore, split_extra};
@@ -27,7 +28,6 @@ use super::versions::{Marks, Versions};
 use crate::operators::calc::{changelog_schema, missing_row_kind};
 use crate::operators::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, Used};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::operators::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use crate::operators::spec::{JoinKind, TemporalJoinSpec};
 
 const LEFT: &str = "left";

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 use arrow::datatypes::Int64Type;
-use streamkeeper_connectors::schema::{Field, TypeKind, to_arrow_schema};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::state::fingerprint;
@@ -348,7 +348,7 @@ impl Versions {
 #[cfg(test)]
 mod tests {
     use arrow::array::ArrayRef;
-    use streamkeeper_connectors::schema::TypeKind;
+    use streamkeeper_types::schema::TypeKind;
 
     use super::*;
 

@@ -1,5 +1,5 @@
-use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::operators::group_aggregate::GroupAggregate;
 use crate::operators::harness::{Harness, batch};

@@ -12,11 +12,12 @@ use arrow::array::{
 };
 use arrow::compute::{filter_record_batch, interleave};
 use arrow::datatypes::{Int64Type, SchemaRef};
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::BATCH_ROWS;
 use super::rows::{Rows, counted, marks};
@@ -25,7 +26,6 @@ use crate::operators::calc::changelog_schema;
 use crate::operators::join::held::Held;
 use crate::operators::keyed::Keyed;
 use crate::operators::keys::key_columns;
-use crate::operators::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 /// In the place of a count: all rows follow.
 pub(super) const BEGIN: i64 = -1;

@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use arrow::array::{AsArray, Int64Array, RecordBatch};
 use arrow::datatypes::{Int8Type, SchemaRef};
-use streamkeeper_connectors::schema::to_arrow_schema;
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::queryable::{Served, serve};
@@ -13,6 +12,8 @@ use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::{MAX_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{INSERT, UPDATE_AFTER};
+use streamkeeper_types::schema::to_arrow_schema;
 
 use super::Shape;
 use super::history::{Barrier, History};
@@ -20,7 +21,6 @@ use super::rows::counted;
 use super::shard::{Kept, Readable, Shard};
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keyed::Keyed;
-use crate::operators::row_kind::{INSERT, UPDATE_AFTER};
 
 /// See the module.
 pub(crate) struct Keep {

@@ -12,8 +12,8 @@ mod rows;
 mod shard;
 mod source;
 
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::queryable::Wanted;
+use streamkeeper_types::schema::Field;
 
 pub(crate) use self::follow::Follow;
 pub(crate) use self::keep::Keep;

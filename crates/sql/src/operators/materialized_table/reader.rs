@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::{Int64Type, SchemaRef};
 use streamkeeper_connectors::lookup::{AskedTable, Cache, LookupSource, LookupTable};
-use streamkeeper_connectors::schema::{Field, to_arrow_schema};
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::key_group::{key_group, subtask_of};
 use streamkeeper_dataflow::operator::OperatorContext;
@@ -16,6 +15,7 @@ use streamkeeper_dataflow::queryable::{
     Answer, Location, Piece, Question, TableName, Trouble, Wanted, directory,
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::{BATCH_ROWS, Shape};
 use crate::batch_size::{self, row_bytes, widest_row};

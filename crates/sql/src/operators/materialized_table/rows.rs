@@ -7,12 +7,12 @@ use std::sync::Arc;
 use arrow::array::{Array, ArrayRef, AsArray, Int32Array, Int64Array, RecordBatch, UInt32Array};
 use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::{Int32Type, Int64Type, SchemaRef};
-use streamkeeper_connectors::schema::{Field, TypeKind, to_arrow_schema};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::store::Parts;
+use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use crate::operators::join::row_store::{CapturedChunk, NO_ROW, RowStore};
 use crate::operators::join::{fingerprint, key_types, no_keys};

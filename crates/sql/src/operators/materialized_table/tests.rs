@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use proptest::prelude::*;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_dataflow::queryable::{Answer, Piece, Question, Request, Trouble, served};
 use streamkeeper_dataflow::spill::memory::StateMemory;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::follow::{BEGIN, WHOLE, mark};
 use super::reader::repeated;

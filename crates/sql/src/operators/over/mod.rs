@@ -12,7 +12,7 @@ pub mod sorted;
 pub mod timed;
 pub mod whole;
 
-use streamkeeper_connectors::schema::Field;
+use streamkeeper_types::schema::Field;
 
 use super::spec::{AggregateCall, Frame, SortKey};
 

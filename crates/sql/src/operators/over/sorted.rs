@@ -15,6 +15,7 @@ use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 
 use super::OverSpec;
 use crate::operators::aggregate::{Aggregates, keep_equal};
@@ -24,7 +25,6 @@ use crate::operators::join::row_store::{CapturedChunk, numbers};
 use crate::operators::join::{key_types, no_keys};
 use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
 use crate::operators::keys::{GroupTable, key_columns};
-use crate::operators::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
 use crate::operators::spec::{AggregateCall, SortKey};
 
 const ROWS: &str = "over-sorted";
@@ -111,7 +111,7 @@ impl Partitions {
         if slots.is_empty() {
             return Ok(Results::default());
         }
-        let schema = streamkeeper_connectors::schema::to_arrow_schema(&self.held.columns);
+        let schema = streamkeeper_types::schema::to_arrow_schema(&self.held.columns);
         let batch = RecordBatch::try_new(schema, self.held.rows.gather(&slots)?)?;
         let keys: Vec<u32> = rows.iter().map(|(key, _, _)| *key).collect();
         let values = aggregates.running(self.keys.capacity(), &keys, &batch, None)?;

@@ -11,13 +11,13 @@ use std::time::Duration;
 use arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, TimestampMillisecondArray, UInt32Array};
 use arrow::compute::{take, take_record_batch};
 use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int64Type, SchemaRef};
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind, to_arrow_schema};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::metrics::TaskMetrics;
 use streamkeeper_dataflow::operator::{OperatorContext, Output};
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use super::OverSpec;
 use crate::operators::aggregate::{Aggregates, Layout};

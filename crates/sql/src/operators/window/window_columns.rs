@@ -3,8 +3,8 @@
 use arrow::array::{Array, ArrayRef, RecordBatch};
 use arrow::compute::{filter_record_batch, is_not_null};
 use arrow::datatypes::SchemaRef;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::schema::Field;
 
 use super::assign::LocalClock;
 use super::pane::property_column;

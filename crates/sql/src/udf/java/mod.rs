@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use arrow::array::ArrayRef;
 use arrow::datatypes::DataType as ArrowType;
-use streamkeeper_connectors::schema::{DataType, TypeKind};
+use streamkeeper_types::schema::{DataType, TypeKind};
 
 use self::class_path::Places;
 use super::worker::{Failure, Language, Purpose, Worker, Workers, length, locked};

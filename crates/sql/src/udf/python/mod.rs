@@ -9,9 +9,9 @@ use std::time::Duration;
 use arrow::array::{Array, ArrayRef, RecordBatch, new_null_array};
 use arrow::buffer::Buffer;
 use arrow::datatypes::{Field, Schema};
-use streamkeeper_connectors::schema::DataType;
 use streamkeeper_dataflow::arrow_codec::ArrowCodec;
 use streamkeeper_dataflow::batch::BatchCodec;
+use streamkeeper_types::schema::DataType;
 
 use super::worker::{Language, Purpose, Worker, Workers, length, locked};
 use super::{Evaluate, Shape, Signature, UserFunction, type_of};

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_dataflow::state::StateSegment;
 use streamkeeper_sql::operators::group_aggregate::GroupAggregate;
 use streamkeeper_sql::operators::harness::{Harness, batch};
 use streamkeeper_sql::operators::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::{Case, Input, check};
 use crate::join_support::Random;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_sql::operators::join::{IntervalJoin, RegularJoin, TemporalJoin, WindowJoin};
 use streamkeeper_sql::operators::spec::{
     IntervalJoinSpec, JoinKind, JoinSpec, RegularJoinSpec, TemporalJoinSpec, WindowJoinSpec,
 };
+use streamkeeper_types::schema::Field;
 
 use super::{BEHIND_MS, Case, Input, check};
 use crate::join_support::{Less, Random, at, bigint, string, timestamp};

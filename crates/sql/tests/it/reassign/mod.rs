@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::key_group::{DEFAULT_MAX_PARALLELISM, KeySelector, key_group, subtask_of};
 use streamkeeper_dataflow::operator::Operator;
@@ -23,6 +22,7 @@ use streamkeeper_dataflow::state::StateSegment;
 use streamkeeper_dataflow::time::MAX_WATERMARK;
 use streamkeeper_sql::operators::harness::{Harness, batch, show};
 use streamkeeper_sql::operators::keys::HashKeys;
+use streamkeeper_types::schema::Field;
 
 use crate::join_support::{Random, lines, sorted};
 

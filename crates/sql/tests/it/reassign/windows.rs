@@ -1,7 +1,6 @@
 //! Windows: aggregated, cut by table functions, ranked.
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_sql::operators::harness::Harness;
 use streamkeeper_sql::operators::spec::{
     AggregateCall, AggregateFunction, SortKey, WindowAggregateSpec, WindowInput, WindowKind, WindowProperty,
@@ -9,6 +8,7 @@ use streamkeeper_sql::operators::spec::{
 };
 use streamkeeper_sql::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
 use streamkeeper_sql::operators::window_rank::WindowRank;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::{Case, Input, check};
 use crate::join_support::{Random, at, bigint, string, timestamp};

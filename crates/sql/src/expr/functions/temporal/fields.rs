@@ -7,7 +7,7 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, AsArray, Int32Array, Int64Array};
 use arrow::compute::{binary, cast as arrow_cast};
 use arrow::datatypes::{DataType as ArrowType, Int64Type};
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
 use crate::expr::EvalError;
 use crate::expr::eval::Args;

@@ -6,7 +6,7 @@ use std::sync::Once;
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
-use streamkeeper_connectors::schema::{DataType, MAX_LENGTH, TypeKind};
+use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
 use super::fields::Field;
 use crate::expr::functions::math::literal_digits;

@@ -7,9 +7,11 @@ mod infer;
 mod text;
 
 use arrow::array::{ArrayRef, Int64Array};
-use streamkeeper_connectors::schema::TypeKind;
+use streamkeeper_types::schema::TypeKind;
 
+pub(crate) use self::fields::floor;
 use self::fields::{extract, micros, timestamp_diff};
+pub(crate) use self::infer::floored;
 use self::infer::{
     date_format_type, extract_type, part, timestamp_add, timestamp_diff_type, to_timestamp_ltz_type,
 };
@@ -23,9 +25,6 @@ use super::signature::{Function, function, inferred, string, written};
 use crate::expr::eval::Args;
 use crate::expr::temporal::{DAY_MS, from_millis};
 use crate::expr::{EvalError, FunctionError, ScalarExpr};
-
-pub(crate) use self::fields::floor;
-pub(crate) use self::infer::floored;
 
 pub(crate) const TABLE: &[Function] = &[
     function(
@@ -184,11 +183,11 @@ mod tests {
         Array, AsArray, Date32Array, Int32Array, RecordBatch, StringArray, TimestampMillisecondArray,
     };
     use arrow::datatypes::{Int64Type, Schema};
+    use streamkeeper_types::date_format::{Moment, Pattern, Style};
 
     use super::*;
     use crate::expr::{EvalContext, ExprRef, call, compile, literal_int, literal_string};
     use crate::zone::Zone;
-    use streamkeeper_connectors::date_format::{Moment, Pattern, Style};
 
     fn column(index: usize, kind: TypeKind) -> ScalarExpr {
         ScalarExpr::Column { index, name: format!("c{index}"), data_type: kind.into() }

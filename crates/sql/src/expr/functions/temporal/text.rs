@@ -9,7 +9,8 @@ use std::sync::Arc;
 use arrow::array::{ArrayRef, Date32Array, Int64Array, StringArray};
 use arrow::compute::cast as arrow_cast;
 use arrow::datatypes::Int64Type;
-use streamkeeper_connectors::schema::{TypeKind, time_unit};
+use streamkeeper_types::date_format::{Moment, Pattern, Style};
+use streamkeeper_types::schema::{TypeKind, time_unit};
 
 use super::fields::local;
 use crate::expr::EvalError;
@@ -18,7 +19,6 @@ use crate::expr::eval::{Args, Col};
 use crate::expr::temporal::{DAY_MS, days_in_month, days_of, from_millis};
 use crate::expr::types::is_string;
 use crate::zone::Zone;
-use streamkeeper_connectors::date_format::{Moment, Pattern, Style};
 
 /// The patterns of a column, compiled once while they stay the same.
 struct Patterns<'a> {

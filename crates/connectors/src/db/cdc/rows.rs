@@ -1,0 +1,230 @@
+//! Collects changes into batches of a table's columns, with what is known of each beside its values.
+
+use std::sync::Arc;
+
+use arrow::array::{
+    ArrayRef, BinaryArray, Int8Array, RecordBatch, RecordBatchOptions, StringArray, TimestampMillisecondArray,
+};
+use arrow::compute::cast;
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Schema, SchemaRef};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_formats::codec::BATCH_ROWS;
+use streamkeeper_formats::column::Column;
+use streamkeeper_formats::infinity::Infinity;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
+
+use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
+
+/// What is known of a row beside what is in it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Metadata {
+    Table,
+    Schema,
+    Database,
+    Time,
+    Kind,
+}
+
+impl Metadata {
+    fn of(key: &str) -> Option<Self> {
+        Some(match key {
+            "table_name" => Self::Table,
+            "schema_name" => Self::Schema,
+            "database_name" => Self::Database,
+            "op_ts" => Self::Time,
+            "row_kind" => Self::Kind,
+            _ => return None,
+        })
+    }
+}
+
+/// The type of a metadata column.
+pub(crate) fn metadata_type(key: &str) -> Option<DataType> {
+    let kind = match Metadata::of(key)? {
+        Metadata::Time => TypeKind::TimestampLtz(3),
+        _ => DataType::string().kind,
+    };
+    Some(DataType::from(kind).not_null())
+}
+
+/// What is read of each row.
+#[derive(Debug, Clone)]
+pub(crate) struct Wanted {
+    /// Those of the table, and behind them what else.
+    pub(crate) columns: Vec<Field>,
+    metadata: Vec<(Metadata, Field)>,
+    /// For each column of the output, its number in `columns` or, behind them, in `metadata`.
+    output: Vec<usize>,
+    /// Of all rows; `None`: tables are right in their databases, which are told in the place of schemas.
+    database: Option<String>,
+    /// Whether a row's kind is told.
+    has_kinds: bool,
+    /// Whether [`UNCHANGED_COLUMN`] is: whoever gets the rows knows the ones before.
+    pub(crate) marks_unchanged: bool,
+    /// What becomes of times that a column does not hold.
+    pub(crate) infinity: Infinity,
+}
+
+impl Wanted {
+    pub(crate) fn new(
+        table: &TableDescriptor,
+        request: &ScanRequest,
+        database: Option<&str>,
+        has_kinds: bool,
+    ) -> Result<Self, ConnectorError> {
+        let (mut columns, mut metadata, mut places) = (Vec::new(), Vec::new(), Vec::new());
+        for wanted in &request.projection {
+            match wanted.checked_sub(table.columns.len()) {
+                None => {
+                    places.push((false, columns.len()));
+                    columns.push(table.columns[*wanted].clone());
+                }
+                Some(number) => {
+                    let column = &table.metadata_columns[number];
+                    let known = Metadata::of(&column.key).ok_or_else(|| {
+                        let (key, name) = (&column.key, &table.name);
+                        ConnectorError::invalid(format!("there is no metadata '{key}' (table `{name}`)"))
+                    })?;
+                    places.push((true, metadata.len()));
+                    metadata.push((known, Field::new(&column.name, column.data_type.clone())));
+                }
+            }
+        }
+        let place = |(is_metadata, at): (bool, usize)| if is_metadata { columns.len() + at } else { at };
+        let output = places.into_iter().map(place).collect();
+        let database = database.map(str::to_owned);
+        let (marks_unchanged, infinity) = (false, Infinity::default());
+        Ok(Self { columns, metadata, output, database, has_kinds, marks_unchanged, infinity })
+    }
+}
+
+/// Collects rows.
+pub(crate) struct Rows {
+    pub(crate) wanted: Arc<Wanted>,
+    pub(crate) columns: Vec<Column>,
+    kinds: Vec<i8>,
+    /// Milliseconds since the epoch.
+    times: Vec<i64>,
+    /// Which table each row is of: a number of `names`.
+    tables: Vec<u32>,
+    names: Vec<(String, String)>,
+    /// Rows with values that an update has left as they were, and a bit for each such column of the output.
+    unchanged: Vec<(usize, Vec<u8>)>,
+    schema: SchemaRef,
+}
+
+impl Rows {
+    pub(crate) fn new(wanted: Arc<Wanted>) -> Self {
+        let fields = wanted.output.iter().map(|at| match at.checked_sub(wanted.columns.len()) {
+            None => wanted.columns[*at].clone(),
+            Some(at) => wanted.metadata[at].1.clone(),
+        });
+        let mut fields: Vec<_> =
+            to_arrow_schema(&fields.collect::<Vec<_>>()).fields().iter().cloned().collect();
+        if wanted.has_kinds {
+            fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
+        }
+        if wanted.marks_unchanged {
+            fields.push(Arc::new(ArrowField::new(UNCHANGED_COLUMN, ArrowType::Binary, true)));
+        }
+        Self {
+            columns: wanted.columns.iter().map(|column| Column::new(&column.data_type)).collect(),
+            kinds: Vec::new(),
+            times: Vec::new(),
+            tables: Vec::new(),
+            names: Vec::new(),
+            unchanged: Vec::new(),
+            schema: Arc::new(Schema::new(fields)),
+            wanted,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.kinds.len()
+    }
+
+    /// Whether they are enough for a batch.
+    pub(crate) fn is_full(&self) -> bool {
+        self.len() >= BATCH_ROWS
+            || self.columns.iter().map(Column::num_bytes).sum::<usize>() >= MAX_BATCH_BYTES
+    }
+
+    /// Where a value of the row goes that [`Rows::end`] ends.
+    pub(crate) fn column(&mut self, column: usize) -> (&mut Column, &Field) {
+        (&mut self.columns[column], &self.wanted.columns[column])
+    }
+
+    /// `has_value`: what is pushed for it counts where nobody has the row before.
+    pub(crate) fn mark_unchanged(&mut self, column: usize, has_value: bool) {
+        let row = self.kinds.len();
+        if self.unchanged.last().is_none_or(|(last, _)| *last != row) {
+            let mut marks = vec![0; self.wanted.output.len().div_ceil(8)];
+            marks.extend(has_value.then_some(1));
+            self.unchanged.push((row, marks));
+        }
+        let Some((_, marks)) = self.unchanged.last_mut() else { return };
+        for (at, _) in self.wanted.output.iter().enumerate().filter(|(_, wanted)| **wanted == column) {
+            marks[at / 8] |= 1 << (at % 8);
+        }
+    }
+
+    /// Ends a row, all of whose values were appended.
+    pub(crate) fn end(&mut self, kind: i8, time: i64, (schema, table): (&str, &str)) {
+        self.kinds.push(kind);
+        if self.wanted.metadata.is_empty() {
+            return;
+        }
+        self.times.push(time);
+        // Rows of a table mostly follow each other.
+        let is_same = |(of, name): &(String, String)| of == schema && name == table;
+        let number = self.names.iter().rposition(is_same).unwrap_or_else(|| {
+            self.names.push((schema.to_owned(), table.to_owned()));
+            self.names.len() - 1
+        });
+        self.tables.push(number as u32);
+    }
+
+    /// The rows collected.
+    pub(crate) fn finish(&mut self) -> OperatorResult<RecordBatch> {
+        let kinds = std::mem::take(&mut self.kinds);
+        let columns = self.columns.iter_mut().map(Column::finish).collect::<Result<Vec<_>, _>>()?;
+        let known = self.wanted.metadata.iter().map(|(metadata, field)| self.known(*metadata, field, &kinds));
+        let all = columns.into_iter().map(Ok).chain(known).collect::<OperatorResult<Vec<_>>>()?;
+        (self.times, self.tables) = (Vec::new(), Vec::new());
+        let mut output: Vec<ArrayRef> = self.wanted.output.iter().map(|at| all[*at].clone()).collect();
+        let options = RecordBatchOptions::new().with_row_count(Some(kinds.len()));
+        let count = kinds.len();
+        if self.wanted.has_kinds {
+            output.push(Arc::new(Int8Array::from(kinds)));
+        }
+        if self.wanted.marks_unchanged {
+            let mut marked = std::mem::take(&mut self.unchanged).into_iter().peekable();
+            let marks = (0..count).map(|row| marked.next_if(|(at, _)| *at == row).map(|(_, marks)| marks));
+            output.push(Arc::new(marks.collect::<BinaryArray>()));
+        }
+        Ok(RecordBatch::try_new_with_options(self.schema.clone(), output, &options)?)
+    }
+
+    fn known(&self, metadata: Metadata, field: &Field, kinds: &[i8]) -> OperatorResult<ArrayRef> {
+        let names = || self.tables.iter().map(|number| &self.names[*number as usize]);
+        let array: ArrayRef = match metadata {
+            Metadata::Table => Arc::new(StringArray::from_iter_values(names().map(|(_, table)| table))),
+            Metadata::Schema => Arc::new(StringArray::from_iter_values(names().map(|(schema, _)| schema))),
+            Metadata::Database => {
+                let databases = names().map(|(schema, _)| self.wanted.database.as_ref().unwrap_or(schema));
+                Arc::new(StringArray::from_iter_values(databases))
+            }
+            Metadata::Time => {
+                Arc::new(TimestampMillisecondArray::from(self.times.clone()).with_timezone("UTC"))
+            }
+            Metadata::Kind => {
+                let text = |kind: &i8| ["+I", "-U", "+U", "-D"][*kind as usize];
+                Arc::new(StringArray::from_iter_values(kinds.iter().map(text)))
+            }
+        };
+        Ok(cast(&array, &field.data_type.to_arrow())?)
+    }
+}

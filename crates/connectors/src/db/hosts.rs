@@ -1,0 +1,140 @@
+//! Which of several servers is connected to.
+//!
+//! Invariant: who writes is not given a server that is read-only while another one of the list takes rows, so that a failover is over for a job as
+//! soon as it is for the database.
+
+use super::Failure;
+use crate::tls::Mode;
+
+/// Which server is wanted, by the names that PostgreSQL's Java driver has for it (`targetServerType`).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Role {
+    #[default]
+    Any,
+    Primary,
+    Secondary,
+    PreferPrimary,
+    PreferSecondary,
+}
+
+impl Role {
+    pub(crate) fn of(name: &str) -> Result<Self, String> {
+        Ok(match name.to_ascii_lowercase().as_str() {
+            "any" => Self::Any,
+            "primary" | "master" => Self::Primary,
+            "secondary" | "slave" => Self::Secondary,
+            "preferprimary" => Self::PreferPrimary,
+            "prefersecondary" | "preferslave" => Self::PreferSecondary,
+            _ => {
+                return Err(format!(
+                    "with targetServerType any, primary, secondary, preferPrimary or preferSecondary instead of '{name}'"
+                ));
+            }
+        })
+    }
+
+    /// For whoever writes: a standby takes no rows.
+    pub(crate) fn to_write(self) -> Self {
+        if self == Self::Primary { self } else { Self::PreferPrimary }
+    }
+
+    /// Whether a server fits.
+    fn fits(self, is_read_only: bool) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Primary | Self::PreferPrimary => !is_read_only,
+            Self::Secondary | Self::PreferSecondary => is_read_only,
+        }
+    }
+
+    /// Whether another server is better than none.
+    fn is_wish(self) -> bool {
+        matches!(self, Self::PreferPrimary | Self::PreferSecondary)
+    }
+}
+
+/// Opens a connection to the first of the hosts that answers and has the role. With a failure of `open` comes whether it is one of TLS: what cannot
+/// be secret is not, if nobody has asked for it, as with the Java drivers. Old servers have an older TLS.
+pub(crate) fn open_first<T>(
+    hosts: &[(String, u16)],
+    (role, mode): (Role, Mode),
+    open: impl Fn(&str, u16, Mode) -> Result<T, (Failure, bool)>,
+    is_read_only: impl Fn(&mut T) -> Result<bool, Failure>,
+) -> Result<T, Failure> {
+    let (mut spare, mut failures) = (None, Vec::new());
+    for (host, port) in hosts {
+        let opened = match open(host, *port, mode) {
+            Err((_, true)) if mode == Mode::Prefer => open(host, *port, Mode::Disable),
+            opened => opened,
+        };
+        let mut connection = match opened {
+            Ok(connection) => connection,
+            Err((failure, _)) => {
+                failures.push(failure);
+                continue;
+            }
+        };
+        // There is nothing to choose from.
+        if role == Role::Any || (role.is_wish() && hosts.len() == 1) {
+            return Ok(connection);
+        }
+        match is_read_only(&mut connection) {
+            Ok(is_read_only) if role.fits(is_read_only) => return Ok(connection),
+            Ok(_) if role.is_wish() => spare = spare.or(Some(connection)),
+            Ok(is_read_only) => {
+                let is = if is_read_only { "read-only" } else { "no standby" };
+                let message = format!("{host}:{port} is {is}, and another server is wanted");
+                failures.push(Failure { may_pass: true, ..Failure::settings(message) });
+            }
+            Err(failure) => failures.push(failure),
+        }
+    }
+    spare.ok_or_else(|| all_of(failures))
+}
+
+/// One failure of several hosts: it passes if that of one of them does.
+fn all_of(failures: Vec<Failure>) -> Failure {
+    let may_pass = failures.iter().any(|failure| failure.may_pass);
+    let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
+    let message = messages.join("; ");
+    match failures.into_iter().last() {
+        Some(last) => Failure { message, may_pass, ..last },
+        None => Failure::settings("there is no host"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The port of the host that is taken: an even one is read-only, and 9 is away.
+    fn taken(role: Role, ports: &[u16]) -> Result<u16, Failure> {
+        let hosts: Vec<(String, u16)> = ports.iter().map(|port| ("h".to_owned(), *port)).collect();
+        let open = |_: &str, port: u16, _: Mode| match port {
+            9 => Err((Failure::lost(&std::io::ErrorKind::TimedOut.into()), false)),
+            _ => Ok(port),
+        };
+        open_first(&hosts, (role, Mode::Disable), open, |port| Ok(*port % 2 == 0))
+    }
+
+    #[test]
+    fn the_first_host_of_the_wanted_kind_is_taken() {
+        assert_eq!(taken(Role::Any, &[9, 2, 1]), Ok(2));
+        assert_eq!(taken(Role::Primary, &[9, 2, 1]), Ok(1));
+        assert_eq!(taken(Role::Secondary, &[1, 4, 2]), Ok(4));
+        assert_eq!(taken(Role::Any.to_write(), &[2, 1]), Ok(1));
+        // The write will tell.
+        assert_eq!(taken(Role::PreferPrimary, &[2, 4]), Ok(2));
+        assert_eq!(taken(Role::PreferSecondary, &[1, 3]), Ok(1));
+        let failure = taken(Role::Primary, &[2, 9]).expect_err("there is no primary");
+        assert!(failure.may_pass, "one will be promoted");
+        assert!(failure.message.contains("h:2 is read-only") && failure.message.contains("does not answer"));
+    }
+
+    #[test]
+    fn roles_have_the_names_of_the_java_driver() {
+        assert_eq!(Role::of("master"), Ok(Role::Primary));
+        assert_eq!(Role::of("preferSecondary"), Ok(Role::PreferSecondary));
+        assert!(Role::of("first").is_err_and(|e| e.contains("preferPrimary")));
+    }
+}

@@ -1,0 +1,211 @@
+//! What a query wants of a table's rows, told to the database. Does no I/O.
+//!
+//! Invariant: the database gives all rows that the query wants. It may give others, since the query looks at each again. So a condition is sent only
+//! if the type that the column has there is known to have the values in the same order, and rather as a range that is a little too wide: what is read
+//! may have fewer digits than what is stored.
+
+use std::fmt;
+
+use arrow::array::Array;
+use serde::{Deserialize, Serialize};
+use streamkeeper_formats::cells::{Cells, Column};
+use streamkeeper_types::filter::{Comparison, Filter};
+use streamkeeper_types::schema::Field;
+use streamkeeper_types::text::number::write_decimal_plain;
+use streamkeeper_types::text::time::{TimestampFormat, from_epoch, write_date, write_timestamp};
+
+/// Days from 1970 between which times are written, and read, as they are: [`Infinity`](streamkeeper_formats::infinity::Infinity) changes others.
+const USUAL_DAYS: std::ops::Range<i64> = -719_161..2_932_896;
+/// The same for a column that counts nanoseconds in 64 bits.
+const USUAL_NANOSECOND_DAYS: std::ops::Range<i64> = -106_000..106_000;
+
+/// A value that a column is compared with. Checkpoints have those of keys.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) enum Constant {
+    Integer(i64),
+    /// With the distance to the next one.
+    Decimal(String, String),
+    Double(f64),
+    Boolean(bool),
+    /// `2024-02-29`.
+    Date(String),
+    /// `2024-02-29 10:00:00.5`, without a zone.
+    Timestamp(String),
+    /// The same in UTC.
+    Instant(String),
+    Text(String),
+}
+
+/// A comparison of a column.
+#[derive(Debug, Clone)]
+pub(super) struct Condition {
+    pub(super) column: String,
+    comparison: Comparison,
+    pub(super) constant: Constant,
+}
+
+/// How a column is stored, as the database says.
+pub(super) struct Stored<'a> {
+    pub(super) data_type: &'a str,
+    pub(super) collation: Option<&'a str>,
+}
+
+/// How the database finds what a column has in common with a constant.
+pub(super) struct Range {
+    /// What is compared.
+    pub(super) column: String,
+    /// From where to where the values are that are read as the constant.
+    pub(super) low: String,
+    pub(super) high: String,
+}
+
+impl Range {
+    pub(super) fn of(column: String, value: impl Into<String>) -> Self {
+        let value = value.into();
+        Self { column, low: value.clone(), high: value }
+    }
+}
+
+/// For checkpoints: it stays the same.
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let comparison = match self.comparison {
+            Comparison::Equal => "=",
+            Comparison::Less => "<",
+            Comparison::LessOrEqual => "<=",
+            Comparison::Greater => ">",
+            Comparison::GreaterOrEqual => ">=",
+        };
+        write!(f, "{} {comparison} ", self.column)?;
+        match &self.constant {
+            Constant::Integer(value) => write!(f, "{value}"),
+            Constant::Double(value) => write!(f, "{value}"),
+            Constant::Boolean(value) => write!(f, "{value}"),
+            Constant::Decimal(value, _)
+            | Constant::Date(value)
+            | Constant::Timestamp(value)
+            | Constant::Instant(value)
+            | Constant::Text(value) => f.write_str(value),
+        }
+    }
+}
+
+impl Condition {
+    /// `None`: there is nothing that a database could be told.
+    pub(super) fn of(filter: &Filter, columns: &[Field]) -> Option<Self> {
+        let constant = Constant::of(filter.value.as_ref())?;
+        // Which text is before another depends on the collation.
+        if matches!(constant, Constant::Text(_)) && filter.comparison != Comparison::Equal {
+            return None;
+        }
+        let column = columns.get(filter.column)?.name.clone();
+        Some(Self { column, comparison: filter.comparison, constant })
+    }
+
+    /// For [`Range`]s: the condition in SQL.
+    pub(super) fn sql(&self, Range { column, low, high }: Range) -> String {
+        match self.comparison {
+            Comparison::Equal if low == high => format!("{column} = {low}"),
+            Comparison::Equal => format!("{column} BETWEEN {low} AND {high}"),
+            Comparison::Less | Comparison::LessOrEqual => format!("{column} <= {high}"),
+            Comparison::Greater | Comparison::GreaterOrEqual => format!("{column} >= {low}"),
+        }
+    }
+}
+
+impl Constant {
+    /// The one value of an array; `None`: a database does not compare it as it is read.
+    pub(super) fn of(value: &dyn Array) -> Option<Self> {
+        if value.len() != 1 {
+            return None;
+        }
+        let column = Column::new(value).ok()?;
+        if column.is_null(0) {
+            return None;
+        }
+        let text = |write: &dyn Fn(&mut Vec<u8>)| {
+            let mut text = Vec::new();
+            write(&mut text);
+            String::from_utf8(text).ok()
+        };
+        Some(match &column.cells {
+            Cells::TinyInt(c) => Self::Integer(i64::from(c.value(0))),
+            Cells::SmallInt(c) => Self::Integer(i64::from(c.value(0))),
+            Cells::Int(c) => Self::Integer(i64::from(c.value(0))),
+            Cells::BigInt(c) => Self::Integer(c.value(0)),
+            Cells::Decimal(c, scale) => Self::Decimal(
+                text(&|out| write_decimal_plain(c.value(0), *scale, out))?,
+                text(&|out| write_decimal_plain(1, *scale, out))?,
+            ),
+            Cells::Double(c) if c.value(0).is_finite() => Self::Double(c.value(0)),
+            Cells::Boolean(c) => Self::Boolean(c.value(0)),
+            Cells::Date(c) if USUAL_DAYS.contains(&i64::from(c.value(0))) => {
+                Self::Date(text(&|out| write_date(i64::from(c.value(0)), out))?)
+            }
+            Cells::Timestamp(values, per_second, is_instant) => {
+                let (value, per_second) = (values[0], *per_second);
+                let usual = if per_second > 1_000_000 { USUAL_NANOSECOND_DAYS } else { USUAL_DAYS };
+                if !usual.contains(&from_epoch(value, per_second).0) {
+                    return None;
+                }
+                let text = text(&|out| write_timestamp(value, per_second, TimestampFormat::Sql, false, out))?;
+                if *is_instant { Self::Instant(text) } else { Self::Timestamp(text) }
+            }
+            Cells::Text(c) if !c.value(0).contains('\0') => Self::Text(c.value(0).to_owned()),
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{
+        ArrayRef, BooleanArray, Date32Array, Decimal128Array, Float64Array, Int32Array, StringArray,
+        TimestampMillisecondArray,
+    };
+    use streamkeeper_types::schema::DataType;
+
+    use super::super::dialect::Dialect;
+    use super::*;
+
+    /// What a database is told of `c = value`, and of `c < value`, if `c` is stored as such a type there.
+    pub(in super::super) fn told(dialect: &dyn Dialect, data_type: &str, value: ArrayRef) -> [String; 2] {
+        let columns = [Field::new("c", DataType::string())];
+        [Comparison::Equal, Comparison::Less].map(|comparison| {
+            let filter = Filter { column: 0, comparison, value: value.clone() };
+            let stored = Stored { data_type, collation: Some("utf8mb4_general_ci") };
+            let condition = Condition::of(&filter, &columns);
+            let told = condition.and_then(|condition| {
+                Some(condition.sql(dialect.range(&condition.column, &stored, &condition.constant)?))
+            });
+            told.unwrap_or_default()
+        })
+    }
+
+    pub(in super::super) fn values() -> [ArrayRef; 7] {
+        [
+            Arc::new(Int32Array::from(vec![17])),
+            Arc::new(Decimal128Array::from(vec![-1250]).with_precision_and_scale(10, 2).expect("it fits")),
+            Arc::new(Float64Array::from(vec![0.5])),
+            Arc::new(BooleanArray::from(vec![true])),
+            Arc::new(Date32Array::from(vec![19_782])),
+            Arc::new(TimestampMillisecondArray::from(vec![1_500])),
+            Arc::new(StringArray::from(vec!["it's"])),
+        ]
+    }
+
+    #[test]
+    fn what_is_read_otherwise_than_it_is_stored_is_not_told() {
+        let columns = [Field::new("c", DataType::string())];
+        let is_told = |value: ArrayRef| {
+            Condition::of(&Filter { column: 0, comparison: Comparison::Equal, value }, &columns).is_some()
+        };
+        assert!(is_told(Arc::new(Date32Array::from(vec![2_932_895]))));
+        assert!(!is_told(Arc::new(Date32Array::from(vec![2_932_896]))), "infinity is read as this day");
+        assert!(!is_told(Arc::new(Float64Array::from(vec![f64::NAN]))));
+        assert!(!is_told(Arc::new(StringArray::from(vec!["\0"]))));
+        assert!(!is_told(Arc::new(Int32Array::from(vec![None]))));
+    }
+}

@@ -1,0 +1,176 @@
+//! A table of a database: where it is, how its columns are written in SQL, and how its rows are read.
+
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::{BATCH_ROWS, Decoder, shorten};
+use streamkeeper_formats::csv::{CsvDecoder, CsvOptions};
+use streamkeeper_formats::infinity::Infinity;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::Field;
+
+use super::csv;
+use super::dialect::{Dialect, Session};
+use super::mysql::MySql;
+use crate::api::table::TableDescriptor;
+use crate::column_types::is_supported;
+use crate::db::Failure;
+use crate::db::mysql::client as mysql;
+use crate::db::postgres::client as postgres;
+
+/// Rows are decoded as soon as they have so many bytes.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// A table of a database.
+#[derive(Clone)]
+pub(super) struct Database {
+    pub(super) dialect: Arc<dyn Dialect>,
+    /// For a person, without a password.
+    pub(super) place: String,
+    /// Its name, in quotes.
+    pub(super) table: String,
+    /// What becomes of times that a column does not hold.
+    infinity: Infinity,
+}
+
+impl Database {
+    pub(super) fn from_options(
+        table: &TableDescriptor,
+        options: &Options<'_>,
+    ) -> Result<Self, ConnectorError> {
+        let url = options.required("url")?;
+        let (user, password) = (options.get("username"), options.get("password").map(str::to_owned));
+        let of_mysql = url.strip_prefix("jdbc:mysql:").or_else(|| url.strip_prefix("jdbc:mariadb:"));
+        let found = match of_mysql {
+            Some(rest) => mysql::Address::of_url(rest).map(|mut address| {
+                user.into_iter().for_each(|user| user.clone_into(&mut address.user));
+                address.password = password.or(address.password);
+                let ignored = std::mem::take(&mut address.ignored);
+                (Arc::new(MySql::new(address, &table.columns)) as Arc<dyn Dialect>, ignored)
+            }),
+            None => postgres::Address::of_url(url).map(|mut address| {
+                user.into_iter().for_each(|user| user.clone_into(&mut address.user));
+                address.password = password.or(address.password);
+                let ignored = std::mem::take(&mut address.ignored);
+                (Arc::new(address) as _, ignored)
+            }),
+        };
+        let (dialect, ignored) = found.map_err(|expected| options.invalid("url", &hidden(url), &expected))?;
+        for parameter in ignored {
+            options.warn(format_args!("'{parameter}' in its URL changes nothing here"));
+        }
+        let name = options.required("table-name")?;
+        let name = name.split('.').map(|part| dialect.quoted(part)).collect::<Vec<_>>().join(".");
+        if let Some(column) = table.columns.iter().find(|column| !is_supported(&column.data_type.kind)) {
+            return Err(ConnectorError::invalid(format!(
+                "table `{}`: connector 'jdbc' has no form for column `{}` of type {}",
+                table.name, column.name, column.data_type
+            )));
+        }
+        Ok(Self { dialect, place: hidden(url), table: name, infinity: Infinity::of(options)? })
+    }
+
+    pub(super) fn connect(&self) -> OperatorResult<Box<dyn Session>> {
+        self.dialect.connect().map_err(|e| self.failure("cannot connect", e))
+    }
+
+    /// To a server that takes rows.
+    pub(super) fn connect_to_write(&self) -> Result<Box<dyn Session>, Failure> {
+        self.dialect.connect_to_write()
+    }
+
+    /// What to make of a failure: that of a lost or busy server passes, that of the statement or its rows does not.
+    pub(super) fn failure(&self, what: &str, failure: Failure) -> OperatorError {
+        failure.during(format_args!("{}, table {}: {what}", self.place, self.table))
+    }
+
+    /// The columns as they are selected, one after the other.
+    pub(super) fn selected(&self, columns: &[Field]) -> String {
+        columns.iter().map(|column| self.dialect.selected(column)).collect::<Vec<_>>().join(", ")
+    }
+
+    /// The rows of a query for [`Database::selected`], in batches of the first `wanted` columns, until nobody `takes` them.
+    pub(super) fn read(
+        &self,
+        session: &mut dyn Session,
+        query: &str,
+        (columns, wanted): (&[Field], usize),
+        takes: &mut dyn FnMut(RecordBatch) -> bool,
+    ) -> OperatorResult<()> {
+        let projection: Vec<usize> = (0..wanted).collect();
+        let options = CsvOptions { infinity: Some(self.infinity), ..csv() };
+        let mut decoder = CsvDecoder::new(options, columns, &projection);
+        let mut waiting = Vec::with_capacity(2 * CHUNK_BYTES);
+        let mut decode = |waiting: &mut Vec<u8>, is_end: bool| -> OperatorResult<bool> {
+            let mut at = 0;
+            loop {
+                let used = decoder.decode(&waiting[at..], is_end, usize::MAX, BATCH_ROWS).map_err(|e| {
+                    let row = waiting[at..].get(e.offset..).unwrap_or_default();
+                    let row = row.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                    let (row, advice) = (shorten(row), advice(&e.reason));
+                    let (place, table) = (&self.place, &self.table);
+                    OperatorError::fatal(format!(
+                        "{place}, table {table}: {}{advice}; the row is {row}",
+                        e.reason
+                    ))
+                })?;
+                at += used;
+                let is_full = decoder.rows() >= BATCH_ROWS
+                    || (decoder.rows() > 0 && decoder.num_bytes() >= MAX_BATCH_BYTES);
+                if (is_full || (is_end && decoder.rows() > 0)) && !takes(decoder.finish()?) {
+                    return Ok(false);
+                }
+                if !is_full {
+                    break;
+                }
+            }
+            waiting.drain(..at);
+            Ok(true)
+        };
+        // Whether more is wanted, or what is wrong with a row.
+        let mut state = Ok(true);
+        let read = session.select(query, columns, &mut |row| {
+            waiting.extend_from_slice(row);
+            if waiting.len() >= CHUNK_BYTES {
+                state = decode(&mut waiting, false);
+            }
+            matches!(state, Ok(true))
+        });
+        read.map_err(|e| self.failure("cannot read", e))?;
+        if state? { decode(&mut waiting, true).map(drop) } else { Ok(()) }
+    }
+}
+
+/// What helps where a value is not one of its column's type.
+fn advice(reason: &str) -> &'static str {
+    if reason.contains("-00") && reason.contains("(yyyy-MM-dd") {
+        "; with zeroDateTimeBehavior=CONVERT_TO_NULL in the URL it is NULL"
+    } else if reason.contains("'NaN'") || reason.contains("nfinity'") {
+        "; a DOUBLE holds it"
+    } else {
+        ""
+    }
+}
+
+/// A URL without what may be a password.
+fn hidden(url: &str) -> String {
+    let url = url.split_once('?').map_or(url, |(url, _)| url);
+    match url.split_once("//").zip(url.rsplit_once('@')) {
+        Some(((before, _), (_, behind))) => format!("{before}//{behind}"),
+        None => url.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_hidden() {
+        assert_eq!(hidden("jdbc:postgresql://al:secret@h:1/db?password=x"), "jdbc:postgresql://h:1/db");
+        assert_eq!(hidden("jdbc:postgresql://h/db"), "jdbc:postgresql://h/db");
+    }
+}

@@ -1,0 +1,102 @@
+//! What differs between databases.
+
+use arrow::array::RecordBatch;
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::schema::Field;
+
+use super::condition::{Constant, Range, Stored};
+use crate::db::Failure;
+
+/// A kind of database, and one of them.
+pub(super) trait Dialect: Send + Sync {
+    fn connect(&self) -> Result<Box<dyn Session>, Failure>;
+
+    /// To a server that takes rows, if there are several.
+    fn connect_to_write(&self) -> Result<Box<dyn Session>, Failure>;
+
+    /// A name, whatever is in it.
+    fn quoted(&self, name: &str) -> String;
+
+    /// How a column is selected, so that its text is what the CSV format reads.
+    fn selected(&self, column: &Field) -> String;
+
+    /// What leaves out the first rows of a query, and ends it after some more.
+    fn behind(&self, rows: u64, limit: Option<u64>) -> String;
+
+    /// The query for the columns of a table: their names, types and collations, one that says nothing here, and `PRI` for those of the primary key.
+    fn columns(&self, table: &str) -> String;
+
+    /// Where the values are that are read as this constant. `None`: the database may think otherwise of them than a query does.
+    fn range(&self, column: &str, stored: &Stored<'_>, constant: &Constant) -> Option<Range>;
+
+    /// Rows as [`Session::write`] takes them, a line each.
+    fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder>;
+}
+
+/// A connection. After a failure it is of no more use.
+pub(super) trait Session: Send {
+    /// Gives the rows of a query for these columns, each a line of CSV, as long as they are taken. If one is not, the connection is of no
+    /// more use.
+    fn select(
+        &mut self,
+        query: &str,
+        columns: &[Field],
+        take: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<(), Failure>;
+
+    /// What to ask for the rows of a table that have one of these keys: the values of some columns, a row each.
+    fn question(
+        &mut self,
+        table: &str,
+        selected: &str,
+        keys: (&[Field], &RecordBatch),
+    ) -> Result<Question, Failure>;
+
+    /// Shows the tables from now on as they are at this moment, and gives a name by which other sessions [see](Session::see) the same, as long
+    /// as this one is there. `None`: the database has no such thing.
+    fn share(&mut self) -> Result<Option<String>, Failure> {
+        Ok(None)
+    }
+
+    /// Shows the tables from now on as they were when this name was given, and rows that no query orders in the order in which they are stored.
+    fn see(&mut self, _shared: Option<&str>) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Writes rows in one transaction.
+    fn write(&mut self, table: &Target, rows: Rows<'_>) -> Result<(), Failure>;
+}
+
+/// A query for the rows of some keys.
+pub(super) struct Question {
+    pub(super) query: String,
+    /// Before what was selected comes which of the keys a row has, from 0. Otherwise those count that are equal to it.
+    pub(super) has_places: bool,
+    /// For so many keys; the others have to be asked for again.
+    pub(super) keys: usize,
+}
+
+/// A table that is written to; all names are quoted.
+#[derive(Debug, Clone)]
+pub(super) struct Target {
+    pub(super) name: String,
+    pub(super) columns: Vec<String>,
+    pub(super) keys: Vec<String>,
+}
+
+/// Lines of [`Dialect::encoder`].
+#[derive(Clone, Copy)]
+pub(super) enum Rows<'a> {
+    /// So many new rows.
+    Added { lines: &'a [u8], count: usize },
+    /// What becomes of keys, in the order in which it is to be done: the database may hold keys equal that are not the same here.
+    Changed(&'a [Change<'a>]),
+}
+
+/// What becomes of a key.
+#[derive(Clone, Copy)]
+pub(super) struct Change<'a> {
+    pub(super) key: &'a [u8],
+    /// The row that it has now; `None`: it is gone.
+    pub(super) row: Option<&'a [u8]>,
+}

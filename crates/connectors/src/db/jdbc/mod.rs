@@ -1,0 +1,145 @@
+//! `jdbc`: tables of databases, by the options of Flink's connector.
+//!
+//! Rows are read as CSV, so that the decoder of that format does the work.
+//!
+//! - `catalog`: the tables of a server, as a catalog
+//! - `condition`: what the database is told of a query's WHERE
+//! - `database`: a table, and how its rows are read
+//! - `dialect`: what differs between databases; `postgres`, `mysql`
+//! - `postgres_writer`, `mysql_writer`: how rows are written; `lines`: as PostgreSQL reads them
+//! - `source`: reads a table; `parts`: several of them at the same time
+//! - `lookup`: asks for the rows of some keys; `postgres_lookup`, `mysql_lookup`: by which query
+//! - `sink`: writes rows, by their keys where there are some
+
+mod catalog;
+mod condition;
+mod database;
+mod dialect;
+mod lines;
+mod lookup;
+mod mysql;
+mod mysql_lookup;
+mod mysql_writer;
+mod parts;
+mod postgres;
+mod postgres_lookup;
+mod postgres_writer;
+mod sink;
+mod source;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::sink::Sink;
+use streamkeeper_formats::csv::CsvOptions;
+use streamkeeper_formats::declared::{Declared, ignored, needless, secret, text};
+use streamkeeper_formats::infinity::INFINITY;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+
+pub(crate) use self::catalog::open_catalog;
+use self::database::Database;
+use self::parts::Parts;
+use self::sink::JdbcSink;
+use self::source::JdbcSource;
+use crate::api::connector::{Connector, Lookup, SinkConnector};
+use crate::api::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
+
+pub(crate) const CONNECTOR: Connector = Connector {
+    options: &[OPTIONS, lookup::OPTIONS],
+    source: Some(table_source),
+    lookup: Lookup::Follows(lookup::table_lookup),
+    sink: Some(SinkConnector {
+        accepts: |table| match table.primary_key.is_empty() {
+            true => ChangelogSupport::InsertOnly,
+            false => ChangelogSupport::Upsert,
+        },
+        keys: |table| (!table.primary_key.is_empty()).then(|| table.primary_key.clone()),
+        ..SinkConnector::new(table_sink)
+    }),
+    ..Connector::new("jdbc")
+};
+
+/// Of one table that is read; each is a query.
+const MAX_PARTS: u32 = 10_000;
+
+/// Of NULL in CSV: no text is it.
+const NULL: &str = "\u{1}";
+
+/// CSV as `COPY` has it.
+fn csv() -> CsvOptions {
+    CsvOptions { null_literal: Some(NULL.into()), scientific: false, ..CsvOptions::default() }
+}
+
+const OPTIONS: &[Declared] = &[
+    text(
+        "url",
+        "required",
+        "`jdbc:postgresql://HOST:PORT/DATABASE`, or with `mysql` or `mariadb`; with `?` and [parameters](#tls)",
+    ),
+    text("table-name", "required", "may begin with a schema: `sales.orders`"),
+    text("username", "of the URL", ""),
+    secret("password", "of the URL", ""),
+    text(
+        "scan.partition.column",
+        "none",
+        "reads ranges of this number at the same time; the next three belong to it. What is outside of the bounds is read as well",
+    ),
+    text("scan.partition.num", "none", "how many"),
+    text("scan.partition.lower-bound", "none", ""),
+    text("scan.partition.upper-bound", "none", ""),
+    INFINITY,
+    text("sink.buffer-flush.max-rows", "5000", "writes as soon as so many rows wait"),
+    text("sink.buffer-flush.interval", "1 s", "and at least this often; 0: only then and at checkpoints"),
+    text("sink.max-retries", "3", "while the database is away or refuses, with a pause that grows"),
+    needless("connection.max-retry-timeout"),
+    needless("driver"),
+    needless("scan.auto-commit"),
+    needless("scan.fetch-size"),
+    ignored("scan.parallelism"),
+    ignored("sink.parallelism"),
+];
+
+fn table_source(
+    table: &TableDescriptor,
+    request: &ScanRequest,
+    options: &Options<'_>,
+) -> Result<ScanTable, ConnectorError> {
+    let database = Database::from_options(table, options)?;
+    let bound =
+        |name: &str| options.number::<i64>(name)?.map_or_else(|| options.required(name).map(|_| 0), Ok);
+    let parts = match options.get("scan.partition.column") {
+        None => None,
+        Some(column) => Some(Parts {
+            column: column.to_owned(),
+            count: match options.number("scan.partition.num")? {
+                Some(count @ 1..=MAX_PARTS) => count,
+                Some(count) => {
+                    let most = format!("from 1 to {MAX_PARTS}");
+                    return Err(options.invalid("scan.partition.num", &count.to_string(), &most));
+                }
+                None => options.required("scan.partition.num").map(|_| 1)?,
+            },
+            bounds: (bound("scan.partition.lower-bound")?, bound("scan.partition.upper-bound")?),
+        }),
+    };
+    options.finish()?;
+    let description = format!("jdbc {} ({})", database.place, database.table);
+    let source = JdbcSource::new(database, table, request, parts)?;
+    Ok(ScanTable { source: Arc::new(source), description })
+}
+
+fn table_sink(
+    table: &TableDescriptor,
+    request: &SinkRequest,
+    options: &Options<'_>,
+) -> Result<(Arc<dyn Sink<RecordBatch>>, String), ConnectorError> {
+    let database = Database::from_options(table, options)?;
+    let max_rows = options.number::<usize>("sink.buffer-flush.max-rows")?.unwrap_or(5000);
+    let interval = options.duration("sink.buffer-flush.interval", Duration::from_secs(1))?;
+    let retries = options.number::<u32>("sink.max-retries")?.unwrap_or(3);
+    let description = format!("jdbc {} ({})", database.place, database.table);
+    let sink = JdbcSink::new(database, table, request, (max_rows, interval, retries));
+    Ok((Arc::new(sink), description))
+}

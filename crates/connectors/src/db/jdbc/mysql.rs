@@ -1,0 +1,348 @@
+//! MySQL and MariaDB. Rows travel as text, both ways.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::cells::{Cells, Column};
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_text::base64;
+use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::text::number::{parse_f64, write_decimal_plain, write_f32, write_f64, write_i64};
+use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, write_timestamp};
+
+use super::condition::{Constant, Range, Stored};
+use super::dialect::{Dialect, Question, Rows, Session, Target};
+use super::mysql_lookup::{Collations, collations, question};
+use super::{NULL, mysql_writer};
+use crate::db::mysql::client::{Address, Connection, Value};
+use crate::db::{Failure, Role};
+
+/// As the Java drivers, it shows a `timestamp` in the server's time zone. That is UTC if a column is an instant, so that each has one text.
+pub(super) struct MySql(Address);
+
+impl MySql {
+    pub(super) fn new(mut address: Address, columns: &[Field]) -> Self {
+        if columns.iter().any(|column| matches!(column.data_type.kind, TypeKind::TimestampLtz(_))) {
+            address.settings.push("time_zone = '+00:00'".into());
+        }
+        Self(address)
+    }
+
+    fn open(&self, role: Role) -> Result<Box<dyn Session>, Failure> {
+        let connection = Connection::open(&self.0, role)?;
+        Ok(Box::new(Connected { connection, zero_is_null: self.0.zero_is_null, collations: None }))
+    }
+}
+
+pub(super) fn quoted(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
+impl Dialect for MySql {
+    fn connect(&self) -> Result<Box<dyn Session>, Failure> {
+        self.open(Role::Any)
+    }
+
+    fn connect_to_write(&self) -> Result<Box<dyn Session>, Failure> {
+        self.open(Role::PreferPrimary)
+    }
+
+    fn quoted(&self, name: &str) -> String {
+        quoted(name)
+    }
+
+    fn selected(&self, column: &Field) -> String {
+        let name = quoted(&column.name);
+        // Of a FLOAT there would be six digits.
+        if column.data_type.kind == TypeKind::Float { format!("{name} + 0e0") } else { name }
+    }
+
+    fn behind(&self, rows: u64, limit: Option<u64>) -> String {
+        format!("LIMIT {} OFFSET {rows}", limit.unwrap_or(u64::MAX))
+    }
+
+    fn columns(&self, table: &str) -> String {
+        format!("SHOW FULL COLUMNS FROM {table}")
+    }
+
+    fn range(&self, column: &str, stored: &Stored<'_>, constant: &Constant) -> Option<Range> {
+        let is = |types: &[&str]| types.iter().any(|name| stored.data_type.starts_with(name));
+        let is_number = is(&["tinyint", "smallint", "mediumint", "int", "bigint", "decimal"]);
+        let name = quoted(column);
+        Some(match constant {
+            Constant::Integer(value) if is_number => Range::of(name, value.to_string()),
+            Constant::Decimal(value, next) if is_number => {
+                Range { column: name, low: format!("{value} - {next}"), high: format!("{value} + {next}") }
+            }
+            Constant::Date(value) if stored.data_type == "date" => Range::of(name, format!("DATE '{value}'")),
+            // What the server's time zone makes of the others is not known.
+            Constant::Timestamp(value) if is(&["datetime"]) => moments(name, value),
+            Constant::Instant(value) if is(&["datetime", "timestamp"]) => moments(name, value),
+            Constant::Text(value)
+                if is(&["varchar", "char", "text", "tinytext", "mediumtext", "longtext"]) =>
+            {
+                let is_unicode = stored.collation.is_some_and(|collation| collation.starts_with("utf8"));
+                if !is_unicode && !value.is_ascii() {
+                    return None;
+                }
+                let mut literal = Vec::new();
+                write_text_literal(value.as_bytes(), &mut literal);
+                Range::of(name, String::from_utf8(literal).ok()?)
+            }
+            _ => return None,
+        })
+    }
+
+    fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
+        Box::new(Literals(columns.len()))
+    }
+}
+
+fn moments(column: String, from: &str) -> Range {
+    let low = format!("TIMESTAMP '{from}'");
+    Range { column, high: format!("{low} + INTERVAL 1000 MICROSECOND"), low }
+}
+
+struct Connected {
+    connection: Connection,
+    zero_is_null: bool,
+    /// Of the table that is looked up in.
+    collations: Option<Collations>,
+}
+
+impl Session for Connected {
+    fn select(
+        &mut self,
+        query: &str,
+        columns: &[Field],
+        take: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<(), Failure> {
+        let (mut line, zero_is_null) = (Vec::new(), self.zero_is_null);
+        self.connection.run(query.as_bytes(), &mut |row| {
+            line.clear();
+            for (value, column) in row.zip(columns) {
+                write_value(value, &column.data_type.kind, zero_is_null, &mut line);
+                line.push(b',');
+            }
+            line.pop();
+            line.push(b'\n');
+            take(&line)
+        })
+    }
+
+    fn question(
+        &mut self,
+        table: &str,
+        selected: &str,
+        keys: (&[Field], &RecordBatch),
+    ) -> Result<Question, Failure> {
+        let collations = match &mut self.collations {
+            Some(collations) => collations,
+            none => none.insert(collations(&mut self.connection, table)?),
+        };
+        question(collations, (table, selected), keys).map_err(|error| Failure::settings(error.to_string()))
+    }
+
+    fn write(&mut self, table: &Target, rows: Rows<'_>) -> Result<(), Failure> {
+        mysql_writer::write(&mut self.connection, table, rows)
+    }
+}
+
+/// Appends a value as the CSV format reads it for a column of this type.
+fn write_value(value: Option<Value<'_>>, kind: &TypeKind, zero_is_null: bool, line: &mut Vec<u8>) {
+    let text = match value {
+        None => return line.extend_from_slice(NULL.as_bytes()),
+        Some(Value::Bits(number)) if *kind == TypeKind::Boolean => {
+            return line.extend_from_slice(if number == 0 { b"false" } else { b"true" });
+        }
+        Some(Value::Bits(number)) => return line.extend_from_slice(number.to_string().as_bytes()),
+        Some(Value::Text(text)) => text,
+    };
+    match kind {
+        TypeKind::Binary(_) | TypeKind::Varbinary(_) => {
+            line.push(b'"');
+            base64::encode(text, line);
+            line.push(b'"');
+        }
+        TypeKind::Boolean => match parse_f64(text) {
+            Some(number) => line.extend_from_slice(if number == 0.0 { b"false" } else { b"true" }),
+            None => write_text(text, line),
+        },
+        TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_)
+            if zero_is_null && is_zero(text) =>
+        {
+            line.extend_from_slice(NULL.as_bytes());
+        }
+        TypeKind::TimestampLtz(_) => {
+            write_text(text, line);
+            line.push(b'Z');
+        }
+        _ => write_text(text, line),
+    }
+}
+
+/// Whether it is a date without a month or a day, which only MySQL has.
+fn is_zero(date: &[u8]) -> bool {
+    [5..7, 8..10].into_iter().any(|part| date.get(part) == Some(b"00"))
+}
+
+/// Appends a text that is never NULL.
+fn write_text(text: &[u8], line: &mut Vec<u8>) {
+    if !text.is_empty() && !text.iter().any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r' | 1)) {
+        line.extend_from_slice(text);
+        return;
+    }
+    line.push(b'"');
+    for byte in text {
+        if *byte == b'"' {
+            line.push(b'"');
+        }
+        line.push(*byte);
+    }
+    line.push(b'"');
+}
+
+/// Rows of so many columns as `(1,'a')`.
+pub(super) struct Literals(pub(super) usize);
+
+impl Encoder for Literals {
+    fn encode_rows(
+        &mut self,
+        batch: &RecordBatch,
+        out: &mut Vec<u8>,
+        ends: &mut Vec<usize>,
+    ) -> OperatorResult<()> {
+        let columns = batch.columns().iter().take(self.0).map(|array| Column::new(array.as_ref()));
+        let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
+        for row in 0..batch.num_rows() {
+            out.push(b'(');
+            for (at, column) in columns.iter().enumerate() {
+                if at > 0 {
+                    out.push(b',');
+                }
+                if column.is_null(row) {
+                    out.extend_from_slice(b"NULL");
+                } else {
+                    write_literal(&column.cells, row, out)?;
+                }
+            }
+            out.push(b')');
+            ends.push(out.len());
+            out.push(b'\n');
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn write_literal(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
+    let mut quote = |write: &dyn Fn(&mut Vec<u8>)| {
+        out.push(b'\'');
+        write(out);
+        out.push(b'\'');
+    };
+    match cells {
+        Cells::Date(c) => quote(&|out| write_date(i64::from(c.value(row)), out)),
+        Cells::Time(c) => quote(&|out| write_time(i64::from(c.value(row)) * 1_000_000, out)),
+        Cells::Timestamp(values, per_second, _) => {
+            quote(&|out| write_timestamp(values[row], *per_second, TimestampFormat::Sql, false, out));
+        }
+        Cells::Text(c) => write_text_literal(c.value(row).as_bytes(), out),
+        Cells::Binary(c) => write_hex(c.value(row), out),
+        Cells::Boolean(c) => out.push(if c.value(row) { b'1' } else { b'0' }),
+        Cells::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
+        Cells::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
+        Cells::Int(c) => write_i64(i64::from(c.value(row)), out),
+        Cells::BigInt(c) => write_i64(c.value(row), out),
+        Cells::Decimal(c, scale) => write_decimal_plain(c.value(row), *scale, out),
+        Cells::Float(c) if c.value(row).is_finite() => write_f32(c.value(row), out),
+        Cells::Double(c) if c.value(row).is_finite() => write_f64(c.value(row), out),
+        Cells::Float(_) | Cells::Double(_) => {
+            return Err(OperatorError::fatal("MySQL has no NaN and no infinity"));
+        }
+        Cells::List(..) | Cells::Map(..) | Cells::Row(..) | Cells::Null => {
+            return Err(OperatorError::fatal("MySQL has no form for a value"));
+        }
+    }
+    Ok(())
+}
+
+fn write_text_literal(text: &[u8], out: &mut Vec<u8>) {
+    // What a backslash means depends on the server's settings, and a line ends here at its end.
+    if text.iter().any(|byte| matches!(byte, b'\\' | b'\n')) {
+        out.extend_from_slice(b"_utf8mb4 ");
+        return write_hex(text, out);
+    }
+    out.push(b'\'');
+    for byte in text {
+        if *byte == b'\'' {
+            out.push(b'\'');
+        }
+        out.push(*byte);
+    }
+    out.push(b'\'');
+}
+
+fn write_hex(bytes: &[u8], out: &mut Vec<u8>) {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    out.extend_from_slice(b"x'");
+    out.extend(bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|digit| DIGITS[usize::from(digit)]));
+    out.push(b'\'');
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{ArrayRef, BinaryArray, Int64Array, StringArray};
+
+    use super::super::condition::tests::{told, values};
+    use super::*;
+
+    #[test]
+    fn values_are_literals_whatever_is_in_them() {
+        let columns: [(&str, ArrayRef); 3] = [
+            ("a", Arc::new(Int64Array::from(vec![Some(-1), None]))),
+            ("b", Arc::new(StringArray::from(vec!["it's", "\\\n"]))),
+            ("c", Arc::new(BinaryArray::from(vec![&b"\0\xff"[..], b""]))),
+        ];
+        let batch = RecordBatch::try_from_iter(columns).expect("columns");
+        let (mut out, mut ends) = (Vec::new(), Vec::new());
+        Literals(3).encode_rows(&batch, &mut out, &mut ends).expect("all have a form");
+        assert_eq!(String::from_utf8_lossy(&out), "(-1,'it''s',x'00ff')\n(NULL,_utf8mb4 x'5c0a',x'')\n");
+    }
+
+    #[test]
+    fn the_database_is_told_what_it_computes_the_same() {
+        let server = MySql(Address::of_url("//h/d").expect("a URL"));
+        let types = ["int(11)", "decimal(10,2)", "double", "tinyint(1)", "date", "datetime(6)", "varchar(9)"];
+        let found = types.into_iter().zip(values()).map(|(stored, value)| told(&server, stored, value));
+        let expected = [
+            ["`c` = 17", "`c` <= 17"],
+            ["`c` BETWEEN -12.50 - 0.01 AND -12.50 + 0.01", "`c` <= -12.50 + 0.01"],
+            ["", ""],
+            ["", ""],
+            ["`c` = DATE '2024-02-29'", "`c` <= DATE '2024-02-29'"],
+            [
+                "`c` BETWEEN TIMESTAMP '1970-01-01 00:00:01.5' AND TIMESTAMP '1970-01-01 00:00:01.5' + INTERVAL 1000 MICROSECOND",
+                "`c` <= TIMESTAMP '1970-01-01 00:00:01.5' + INTERVAL 1000 MICROSECOND",
+            ],
+            ["`c` = 'it''s'", ""],
+        ];
+        assert_eq!(found.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn values_are_read_as_their_column_wants_them() {
+        let seen = |value: Value<'_>, kind: TypeKind| {
+            let mut line = Vec::new();
+            write_value(Some(value), &kind, true, &mut line);
+            String::from_utf8_lossy(&line).into_owned()
+        };
+        assert_eq!(seen(Value::Text(b"-1"), TypeKind::Boolean), "true");
+        assert_eq!(seen(Value::Bits(0), TypeKind::Boolean), "false");
+        assert_eq!(seen(Value::Bits(513), TypeKind::Int), "513");
+        assert_eq!(seen(Value::Text(b"0000-00-00"), TypeKind::Date), NULL);
+        assert_eq!(seen(Value::Text(b"2024-02-00 00:00:00"), TypeKind::Timestamp(0)), NULL);
+        assert_eq!(seen(Value::Text(b"2024-02-10 00:00:00"), TypeKind::Timestamp(0)), "2024-02-10 00:00:00");
+        assert_eq!(seen(Value::Text(NULL.as_bytes()), TypeKind::Varchar(9)), format!("\"{NULL}\""));
+    }
+}

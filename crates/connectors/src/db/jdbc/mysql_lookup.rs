@@ -1,0 +1,149 @@
+//! How MySQL and MariaDB are asked for the rows of some keys. Texts are compared by their column's collation, for which the keys have to be of the same.
+
+use std::collections::BTreeMap;
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_formats::cells::{Cells, Column};
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::schema::Field;
+
+use super::dialect::Question;
+use super::mysql::{Literals, quoted, write_literal};
+use crate::db::Failure;
+use crate::db::mysql::client::{Connection, Value};
+
+/// MySQL 8 goes through them one within the other, for which it has a stack of 280 KB in some distributions.
+const MOST_SELECTS: usize = 200;
+
+/// The collations of a table's texts, by the columns' names in lower case.
+pub(super) type Collations = BTreeMap<String, String>;
+
+pub(super) fn collations(connection: &mut Connection, table: &str) -> Result<Collations, Failure> {
+    let mut found = Collations::new();
+    connection.run(format!("SHOW FULL COLUMNS FROM {table}").as_bytes(), &mut |row| {
+        let mut texts = row.map(|value| match value {
+            Some(Value::Text(text)) => String::from_utf8(text.to_vec()).ok(),
+            _ => None,
+        });
+        // Its type is in between.
+        if let (Some(Some(name)), Some(Some(collation))) = (texts.next(), texts.nth(1)) {
+            found.insert(name.to_lowercase(), collation);
+        }
+        true
+    })?;
+    Ok(found)
+}
+
+pub(super) fn question(
+    collations: &Collations,
+    (table, selected): (&str, &str),
+    (fields, rows): (&[Field], &RecordBatch),
+) -> OperatorResult<Question> {
+    let columns: Vec<Column<'_>> =
+        rows.columns().iter().map(|array| Column::new(array.as_ref())).collect::<Result<_, _>>()?;
+    // Of each text its collation; others are compared as numbers.
+    let compared: Option<Vec<Option<&str>>> = fields
+        .iter()
+        .zip(&columns)
+        .map(|(field, column)| match &column.cells {
+            Cells::Text(_) => {
+                collations.get(&field.name.to_lowercase()).map(|collation| Some(collation.as_str()))
+            }
+            Cells::TinyInt(_) | Cells::SmallInt(_) | Cells::Int(_) | Cells::BigInt(_) => Some(None),
+            _ => None,
+        })
+        .collect();
+    let has_texts = compared.as_ref().is_some_and(|compared| compared.iter().any(Option::is_some));
+    let Some(compared) = compared.filter(|_| has_texts) else {
+        let query = format!("SELECT {selected} FROM {table} WHERE {}", is_one_of(fields, rows)?);
+        return Ok(Question { query, has_places: false, keys: rows.num_rows() });
+    };
+    // Names that no table has.
+    let names: Vec<String> = (0..fields.len()).map(|at| format!("`streamkeeper's key {at}`")).collect();
+    let (mut selects, keys) = (Vec::new(), rows.num_rows().min(MOST_SELECTS));
+    for row in 0..keys {
+        selects.extend_from_slice(if row > 0 { b" UNION ALL SELECT " } else { b"SELECT " });
+        selects.extend_from_slice(row.to_string().as_bytes());
+        if row == 0 {
+            selects.extend_from_slice(b" AS `streamkeeper's place`");
+        }
+        for ((column, collation), name) in columns.iter().zip(&compared).zip(&names) {
+            selects.push(b',');
+            let mut value = Vec::new();
+            write_literal(&column.cells, row, &mut value)?;
+            match collation {
+                Some(collation) => write_collated(&value, collation, &mut selects),
+                None => selects.extend_from_slice(&value),
+            }
+            if row == 0 {
+                selects.extend_from_slice(format!(" AS {name}").as_bytes());
+            }
+        }
+    }
+    let same = fields.iter().zip(&names).map(|(field, name)| format!("{} = {name}", quoted(&field.name)));
+    let query = format!(
+        "SELECT `streamkeeper's place`, {selected} FROM ({}) AS `streamkeeper's keys` JOIN {table} ON {}",
+        String::from_utf8_lossy(&selects),
+        same.collect::<Vec<_>>().join(" AND ")
+    );
+    Ok(Question { query, has_places: true, keys })
+}
+
+/// A text as one of the column's character set, which is how the name of a collation begins. One that the set does not have is equal to none.
+fn write_collated(text: &[u8], collation: &str, out: &mut Vec<u8>) {
+    let text = String::from_utf8_lossy(text);
+    let set = collation.split('_').next().unwrap_or_default();
+    let converted = format!("CONVERT({text} USING {set})");
+    let value = match set {
+        "utf8mb4" => text.into_owned(),
+        _ if text.is_ascii() && !text.starts_with('_') => converted,
+        _ => {
+            format!("IF(CONVERT({converted} USING utf8mb4) = {text} COLLATE utf8mb4_bin, {converted}, NULL)")
+        }
+    };
+    out.extend_from_slice(format!("{value} COLLATE {collation}").as_bytes());
+}
+
+/// The condition that the columns of `fields` have the values of one of the rows.
+fn is_one_of(fields: &[Field], rows: &RecordBatch) -> OperatorResult<String> {
+    let (mut lines, mut ends) = (Vec::new(), Vec::new());
+    Literals(fields.len()).encode_rows(rows, &mut lines, &mut ends)?;
+    ends.iter().for_each(|end| lines[*end] = b',');
+    lines.pop();
+    let names: Vec<String> = fields.iter().map(|field| quoted(&field.name)).collect();
+    Ok(format!("({}) IN ({})", names.join(", "), String::from_utf8_lossy(&lines)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{ArrayRef, Int64Array, StringArray};
+    use streamkeeper_types::schema::{DataType, TypeKind};
+
+    use super::*;
+
+    #[test]
+    fn texts_are_compared_by_their_columns_collation() {
+        let fields = [("id", TypeKind::BigInt), ("Name", TypeKind::Varchar(9))]
+            .map(|(name, kind)| Field::new(name, DataType { kind, nullable: true }));
+        let ids: ArrayRef = Arc::new(Int64Array::from(vec![1, 2]));
+        let texts: ArrayRef = Arc::new(StringArray::from(vec!["a", "é"]));
+        let rows = RecordBatch::try_from_iter([("id", ids), ("Name", texts)]).expect("columns");
+        let asked = |collation: &str| {
+            let collations = Collations::from([("name".into(), collation.into())]);
+            question(&collations, ("t", "v"), (&fields, &rows)).expect("all have a form").query
+        };
+        let query = asked("utf8mb4_general_ci");
+        assert!(query.contains("UNION ALL SELECT 1,2,'é' COLLATE utf8mb4_general_ci)"), "{query}");
+        let query = asked("latin1_swedish_ci");
+        assert!(query.contains(",CONVERT('a' USING latin1) COLLATE latin1_swedish_ci AS"), "{query}");
+        assert!(
+            query.contains("= 'é' COLLATE utf8mb4_bin, CONVERT('é' USING latin1), NULL) COLLATE"),
+            "{query}"
+        );
+        let plain = question(&Collations::new(), ("t", "v"), (&fields, &rows)).expect("all have a form");
+        assert!(!plain.has_places && plain.query.ends_with("WHERE (`id`, `Name`) IN ((1,'a'),(2,'é'))"));
+    }
+}

@@ -1,0 +1,226 @@
+//! PostgreSQL. What is read comes as CSV by `COPY`.
+
+use arrow::array::RecordBatch;
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::schema::{Field, TypeKind};
+
+use super::condition::{Constant, Range, Stored};
+use super::dialect::{Dialect, Question, Rows, Session, Target};
+use super::lines::Lines;
+use super::postgres_lookup::{Types, question, types};
+use super::{NULL, postgres_writer};
+use crate::db::Failure;
+use crate::db::postgres::client::{Address, Connection, literal, quoted};
+
+impl Dialect for Address {
+    fn connect(&self) -> Result<Box<dyn Session>, Failure> {
+        Ok(Box::new(Connected::from(Connection::open(self)?)))
+    }
+
+    fn connect_to_write(&self) -> Result<Box<dyn Session>, Failure> {
+        Ok(Box::new(Connected::from(Connection::open_to_write(self)?)))
+    }
+
+    fn quoted(&self, name: &str) -> String {
+        quoted(name)
+    }
+
+    fn selected(&self, column: &Field) -> String {
+        let name = quoted(&column.name);
+        match &column.data_type.kind {
+            TypeKind::Boolean | TypeKind::Char(_) | TypeKind::Varchar(_) => format!("{name}::text"),
+            TypeKind::Timestamp(_) => format!("{name}::timestamp"),
+            TypeKind::TimestampLtz(_) => {
+                format!("({name}::timestamptz AT TIME ZONE 'UTC')::text || 'Z'")
+            }
+            TypeKind::Date => format!("{name}::date"),
+            TypeKind::Time(_) => format!("{name}::time"),
+            TypeKind::Binary(_) | TypeKind::Varbinary(_) => {
+                format!("translate(encode({name}::bytea, 'base64'), E'\\n', '')")
+            }
+            _ => name,
+        }
+    }
+
+    fn behind(&self, rows: u64, limit: Option<u64>) -> String {
+        let limit = limit.map_or_else(String::new, |limit| format!("LIMIT {limit} "));
+        format!("{limit}OFFSET {rows}")
+    }
+
+    fn columns(&self, table: &str) -> String {
+        format!(
+            "SELECT attname::text, format_type(atttypid, atttypmod), NULL::text, NULL::text, (SELECT 'PRI' FROM pg_catalog.pg_constraint \
+             JOIN pg_catalog.pg_class AS t ON t.oid = conrelid WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey) \
+             AND (t.relkind = 'p' OR NOT t.relhassubclass)) FROM pg_catalog.pg_attribute \
+             WHERE attrelid = {}::regclass AND attnum > 0 AND NOT attisdropped",
+            literal(table)
+        )
+    }
+
+    fn range(&self, column: &str, stored: &Stored<'_>, constant: &Constant) -> Option<Range> {
+        let (name, stored) = (quoted(column), stored.data_type);
+        let is_number = matches!(stored, "smallint" | "integer" | "bigint") || stored.starts_with("numeric");
+        let is_time = |zone| stored.starts_with("timestamp") && stored.ends_with(zone);
+        let millisecond = "INTERVAL '1 millisecond'";
+        Some(match constant {
+            Constant::Integer(value) if is_number => Range::of(name, value.to_string()),
+            Constant::Decimal(value, next) if is_number => {
+                Range { column: name, low: format!("{value} - {next}"), high: format!("{value} + {next}") }
+            }
+            Constant::Double(value) if stored == "double precision" => {
+                Range::of(name, format!("'{value:e}'::float8"))
+            }
+            Constant::Boolean(value) if stored == "boolean" => Range::of(name, value.to_string()),
+            Constant::Date(value) if stored == "date" => Range::of(name, format!("DATE '{value}'")),
+            Constant::Timestamp(value) if is_time("without time zone") => {
+                let low = format!("TIMESTAMP '{value}'");
+                Range { column: name, high: format!("{low} + {millisecond}"), low }
+            }
+            Constant::Instant(value) if is_time("with time zone") => {
+                let low = format!("TIMESTAMPTZ '{value}+00'");
+                Range { column: name, high: format!("{low} + {millisecond}"), low }
+            }
+            Constant::Text(value) => match stored {
+                "text" => Range::of(name, literal(value)),
+                _ if stored.starts_with("character varying") => Range::of(name, literal(value)),
+                // With an index, unlike its text.
+                "uuid" if is_uuid(value) => Range::of(name, format!("{}::uuid", literal(value))),
+                _ => Range::of(format!("{name}::text"), literal(value)),
+            },
+            _ => return None,
+        })
+    }
+
+    fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
+        Box::new(Lines::new(columns))
+    }
+}
+
+/// Whether it is one as the database writes it.
+fn is_uuid(text: &str) -> bool {
+    let digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+    let is_right = |(at, byte)| if matches!(at, 8 | 13 | 18 | 23) { byte == b'-' } else { digit(byte) };
+    text.len() == 36 && text.bytes().enumerate().all(is_right)
+}
+
+struct Connected {
+    connection: Connection,
+    /// Of the table that is looked up in.
+    types: Option<Types>,
+    /// The table that is written to is none that takes a `COPY`.
+    takes_no_copy: bool,
+}
+
+impl From<Connection> for Connected {
+    fn from(connection: Connection) -> Self {
+        Self { connection, types: None, takes_no_copy: false }
+    }
+}
+
+impl Session for Connected {
+    fn share(&mut self) -> Result<Option<String>, Failure> {
+        let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL idle_in_transaction_session_timeout = 0; \
+                     SELECT pg_export_snapshot()";
+        Ok(self.connection.query(begin)?.into_iter().flatten().flatten().next())
+    }
+
+    fn see(&mut self, shared: Option<&str>) -> Result<(), Failure> {
+        let shared =
+            shared.map_or_else(String::new, |name| format!("SET TRANSACTION SNAPSHOT {}; ", literal(name)));
+        // Otherwise a scan begins where another one is, or several processes do it.
+        self.connection
+            .query(&format!(
+                "BEGIN ISOLATION LEVEL REPEATABLE READ; {shared}SET LOCAL synchronize_seqscans = off; \
+             SET LOCAL max_parallel_workers_per_gather = 0"
+            ))
+            .map(drop)
+    }
+
+    fn select(
+        &mut self,
+        query: &str,
+        _: &[Field],
+        take: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<(), Failure> {
+        self.connection.copy_out(&format!("COPY ({query}) TO STDOUT (FORMAT csv, NULL '{NULL}')"))?;
+        while let Some(row) = self.connection.copied()? {
+            if !take(&row) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn question(
+        &mut self,
+        table: &str,
+        selected: &str,
+        keys: (&[Field], &RecordBatch),
+    ) -> Result<Question, Failure> {
+        let types = match &mut self.types {
+            Some(types) => types,
+            none => none.insert(types(&mut self.connection, table)?),
+        };
+        question(types, (table, selected), keys)
+    }
+
+    fn write(&mut self, table: &Target, rows: Rows<'_>) -> Result<(), Failure> {
+        if let (Rows::Added { lines, .. }, true) = (rows, self.takes_no_copy) {
+            return postgres_writer::insert(&mut self.connection, table, lines);
+        }
+        match (postgres_writer::write(&mut self.connection, table, rows), rows) {
+            (Err(failure), Rows::Added { lines, .. }) if postgres_writer::refuses_copy(&failure) => {
+                self.takes_no_copy = true;
+                self.connection.settle()?;
+                postgres_writer::insert(&mut self.connection, table, lines)
+            }
+            (written, _) => written,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{ArrayRef, StringArray};
+
+    use super::super::condition::tests::{told, values};
+    use super::*;
+
+    #[test]
+    fn the_database_is_told_what_it_computes_the_same() {
+        let address = Address::new("h", 1, "d");
+        let types = [
+            "bigint",
+            "numeric(9,3)",
+            "double precision",
+            "boolean",
+            "date",
+            "timestamp(6) without time zone",
+            "text",
+        ];
+        let found = types.into_iter().zip(values()).map(|(stored, value)| told(&address, stored, value));
+        let expected = [
+            ["\"c\" = 17", "\"c\" <= 17"],
+            ["\"c\" BETWEEN -12.50 - 0.01 AND -12.50 + 0.01", "\"c\" <= -12.50 + 0.01"],
+            ["\"c\" = '5e-1'::float8", "\"c\" <= '5e-1'::float8"],
+            ["\"c\" = true", "\"c\" <= true"],
+            ["\"c\" = DATE '2024-02-29'", "\"c\" <= DATE '2024-02-29'"],
+            [
+                "\"c\" BETWEEN TIMESTAMP '1970-01-01 00:00:01.5' AND TIMESTAMP '1970-01-01 00:00:01.5' + INTERVAL '1 millisecond'",
+                "\"c\" <= TIMESTAMP '1970-01-01 00:00:01.5' + INTERVAL '1 millisecond'",
+            ],
+            ["\"c\" = 'it''s'", ""],
+        ];
+        assert_eq!(found.collect::<Vec<_>>(), expected);
+        let others = ["text", "text", "real", "integer", "timestamp with time zone", "date"];
+        for (stored, value) in others.into_iter().zip(values()) {
+            assert_eq!(told(&address, stored, value), ["", ""], "{stored}");
+        }
+        let text = |text: &str| -> ArrayRef { Arc::new(StringArray::from(vec![text])) };
+        assert_eq!(told(&address, "uuid", text("x"))[0], "\"c\"::text = 'x'");
+        let uuid = "0f8fad5b-d9cb-469f-a165-70867728950e";
+        assert_eq!(told(&address, "uuid", text(uuid))[0], format!("\"c\" = '{uuid}'::uuid"));
+    }
+}

@@ -1,0 +1,117 @@
+//! How PostgreSQL is asked for the rows of some keys: by a join with them as values of the columns' types, so that it compares them as in any query.
+
+use std::collections::BTreeMap;
+
+use arrow::array::RecordBatch;
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::schema::{Field, TypeKind};
+
+use super::dialect::Question;
+use super::lines::{Lines, write_item};
+use crate::db::Failure;
+use crate::db::postgres::client::{Connection, literal, quoted};
+
+/// The types of a table's columns by their names, without a length or a scale: what is too long for a column is equal to none of its values, and no
+/// mistake.
+pub(super) type Types = BTreeMap<String, String>;
+
+pub(super) fn types(connection: &mut Connection, table: &str) -> Result<Types, Failure> {
+    // Of a domain, that which it is made of. Whole numbers are compared whatever their size.
+    let query = format!(
+        "SELECT a.attname, CASE WHEN t.oid IN (21, 23) THEN 'bigint' ELSE format_type(t.oid, -1) END FROM pg_attribute AS a JOIN pg_type AS d ON \
+         d.oid = a.atttypid JOIN pg_type AS t ON t.oid = COALESCE(NULLIF(d.typbasetype, 0), d.oid) WHERE a.attrelid = {}::regclass AND a.attnum > 0 \
+         AND NOT a.attisdropped",
+        literal(table)
+    );
+    let pair = |row: Vec<Option<String>>| {
+        let mut row = row.into_iter().flatten();
+        row.next().zip(row.next())
+    };
+    Ok(connection.query(&query)?.into_iter().filter_map(pair).collect())
+}
+
+pub(super) fn question(
+    types: &Types,
+    (table, selected): (&str, &str),
+    (fields, rows): (&[Field], &RecordBatch),
+) -> Result<Question, Failure> {
+    let mut lines = Vec::new();
+    let encoded = Lines::of_keys(fields).encode(rows, &mut lines);
+    encoded.map_err(|error| Failure::settings(error.to_string()))?;
+    let types: Vec<&str> = fields
+        .iter()
+        .map(|field| {
+            compared_as(types.get(&field.name).map_or("text", String::as_str), &field.data_type.kind)
+        })
+        .collect();
+    let mut arrays = vec![vec![b'{']; fields.len()];
+    for line in lines.strip_suffix(b"\n").unwrap_or(&lines).split(|byte| *byte == b'\n') {
+        for ((value, stored), array) in line.split(|byte| *byte == b'\t').zip(&types).zip(&mut arrays) {
+            if array.len() > 1 {
+                array.push(b',');
+            }
+            write_item(if may_be(stored, value) { value } else { b"\\N" }, array);
+        }
+    }
+    let arrays = arrays
+        .iter()
+        .zip(&types)
+        .map(|(array, stored)| format!("{}::{stored}[]", literal(&(String::from_utf8_lossy(array) + "}"))));
+    let arrays = arrays.collect::<Vec<_>>().join(", ");
+    // Names that no table has.
+    let names: Vec<String> = (0..fields.len()).map(|at| format!("\"streamkeeper's key {at}\"")).collect();
+    let same = fields.iter().zip(&names).map(|(field, name)| format!("{} = {name}", quoted(&field.name)));
+    let same = same.collect::<Vec<_>>().join(" AND ");
+    let names = names.join(", ");
+    let query = format!(
+        "SELECT \"streamkeeper's place\" - 1, {selected} FROM {table} JOIN unnest({arrays}) WITH ORDINALITY AS \"streamkeeper's keys\" \
+         ({names}, \"streamkeeper's place\") ON {same}"
+    );
+    Ok(Question { query, has_places: true, keys: rows.num_rows() })
+}
+
+/// The type in which values of a column and of this kind can be compared.
+fn compared_as<'a>(stored: &'a str, kind: &TypeKind) -> &'a str {
+    match (stored, kind) {
+        ("bigint", TypeKind::Decimal { precision, scale }) if *scale > 0 || *precision > 18 => "numeric",
+        ("bigint", TypeKind::Float | TypeKind::Double) => "double precision",
+        _ => stored,
+    }
+}
+
+/// Whether a text can be a value of the type at all. One that cannot is equal to none, and no mistake.
+fn may_be(stored: &str, value: &[u8]) -> bool {
+    match stored {
+        "uuid" => value.iter().filter(|byte| byte.is_ascii_hexdigit()).count() == 32,
+        "bigint" => std::str::from_utf8(value).is_ok_and(|text| text.parse::<i64>().is_ok()),
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{ArrayRef, Int64Array, StringArray};
+    use streamkeeper_types::schema::DataType;
+
+    use super::*;
+
+    #[test]
+    fn keys_are_values_of_their_columns_types() {
+        let types = Types::from([("id".into(), "bigint".into()), ("u".into(), "uuid".into())]);
+        let fields = [("id", TypeKind::BigInt), ("u", TypeKind::Varchar(40))]
+            .map(|(name, kind)| Field::new(name, DataType { kind, nullable: true }));
+        let ids: ArrayRef = Arc::new(Int64Array::from(vec![1, 2]));
+        let texts: ArrayRef =
+            Arc::new(StringArray::from(vec!["no \"'\\", "00000000-0000-0000-0000-000000000001"]));
+        let rows = RecordBatch::try_from_iter([("id", ids), ("u", texts)]).expect("columns");
+        let query = question(&types, ("t", "\"v\""), (&fields, &rows)).expect("all have a form").query;
+        let keys =
+            "unnest('{\"1\",\"2\"}'::bigint[], '{NULL,\"00000000-0000-0000-0000-000000000001\"}'::uuid[])";
+        assert!(query.contains(keys), "{query}");
+        let types = Types::from([("id".into(), "bigint".into()), ("u".into(), "text".into())]);
+        let query = question(&types, ("t", "\"v\""), (&fields, &rows)).expect("all have a form").query;
+        assert!(query.contains("E'{\"no \\\\\"''\\\\\\\\\",\""), "{query}");
+    }
+}

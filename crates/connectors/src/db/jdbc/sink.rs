@@ -1,0 +1,204 @@
+//! Writes rows into a table of a database.
+//!
+//! With a primary key the last change of each key is written, and writing it once more changes nothing: so each row is there once, whatever is
+//! written again after a crash. Without one, rows are added.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arrow::array::{AsArray, Int8Array, RecordBatch};
+use arrow::datatypes::Int8Type;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_dataflow::element::CheckpointId;
+use streamkeeper_dataflow::operator::OperatorContext;
+use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
+use streamkeeper_dataflow::time::{Clock, Timestamp};
+use streamkeeper_formats::codec::Encoder;
+use streamkeeper_types::schema::Field;
+
+use super::database::Database;
+use super::dialect::{Change, Rows, Session, Target};
+use crate::api::table::{SinkRequest, TableDescriptor};
+use crate::db::Failure;
+
+/// Before what has failed is tried again; each time it is longer by as much, so that the usual number of attempts takes as long as in Flink.
+pub(super) const PAUSE: Duration = Duration::from_millis(500);
+
+/// What is written at a time, at most.
+const MAX_BYTES: usize = 16 << 20;
+
+#[derive(Clone)]
+pub(super) struct JdbcSink {
+    database: Database,
+    columns: Vec<Field>,
+    keys: Vec<usize>,
+    /// The columns that are written: of the others the table keeps what it has, or has for new rows.
+    written: Vec<usize>,
+    /// The row-kind column, if there is one.
+    changelog: Option<usize>,
+    max_rows: usize,
+    interval: Duration,
+    retries: u32,
+    target: Target,
+}
+
+impl JdbcSink {
+    pub(super) fn new(
+        database: Database,
+        table: &TableDescriptor,
+        request: &SinkRequest,
+        (max_rows, interval, retries): (usize, Duration, u32),
+    ) -> Self {
+        let changelog = request.changelog.then_some(table.columns.len());
+        let written: Vec<usize> =
+            (0..table.columns.len()).filter(|at| !request.unnamed.contains(at)).collect();
+        let names = |columns: &[usize]| {
+            columns.iter().map(|at| database.dialect.quoted(&table.columns[*at].name)).collect()
+        };
+        let target = Target {
+            name: database.table.clone(),
+            columns: names(&written),
+            keys: names(&table.primary_key),
+        };
+        let (columns, keys) = (table.columns.clone(), table.primary_key.clone());
+        Self { database, columns, keys, written, changelog, max_rows, interval, retries, target }
+    }
+
+    fn fields(&self, columns: &[usize]) -> Vec<Field> {
+        columns.iter().map(|at| self.columns[*at].clone()).collect()
+    }
+}
+
+impl Sink<RecordBatch> for JdbcSink {
+    fn writer(&self, context: &OperatorContext) -> OperatorResult<Box<dyn SinkWriter<RecordBatch>>> {
+        let session = self.database.connect_to_write();
+        Ok(Box::new(Writer {
+            session: Some(session.map_err(|e| self.database.failure("cannot connect", e))?),
+            rows: self.database.dialect.encoder(&self.fields(&self.written)),
+            key: self.database.dialect.encoder(&self.fields(&self.keys)),
+            sink: self.clone(),
+            added: Vec::new(),
+            count: 0,
+            changed: BTreeMap::new(),
+            changes: 0,
+            bytes: 0,
+            clock: Arc::clone(&context.clock),
+            due: None,
+        }))
+    }
+}
+
+struct Writer {
+    sink: JdbcSink,
+    /// `None`: it was lost.
+    session: Option<Box<dyn Session>>,
+    rows: Box<dyn Encoder>,
+    key: Box<dyn Encoder>,
+    /// Rows without a key.
+    added: Vec<u8>,
+    count: usize,
+    /// By key, the number of its last change, and the row that it has now; `None`: it is gone.
+    changed: BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>,
+    changes: u64,
+    bytes: usize,
+    clock: Arc<dyn Clock>,
+    /// When what waits is to be written.
+    due: Option<Timestamp>,
+}
+
+impl Writer {
+    /// Writes what waits, in one transaction. What fails is tried again, unless rows without a key may be there already.
+    fn flush(&mut self) -> OperatorResult<()> {
+        self.due = None;
+        if self.count == 0 && self.changed.is_empty() {
+            return Ok(());
+        }
+        let mut attempt = 0;
+        while let Err(failure) = self.write_all() {
+            self.session = None;
+            let may_repeat = failure.is_certain || !self.sink.keys.is_empty();
+            let error = self.sink.database.failure("cannot write", failure);
+            if !error.is_recoverable() || !may_repeat || attempt >= self.sink.retries {
+                return Err(error);
+            }
+            attempt += 1;
+            tracing::warn!("{error}; trying again");
+            std::thread::sleep(PAUSE * attempt);
+        }
+        self.added.clear();
+        self.changed.clear();
+        (self.count, self.bytes) = (0, 0);
+        Ok(())
+    }
+
+    fn write_all(&mut self) -> Result<(), Failure> {
+        let session = match &mut self.session {
+            Some(session) => session,
+            none => {
+                let session = self.sink.database.connect_to_write();
+                none.insert(session.map_err(|failure| Failure { is_certain: true, ..failure })?)
+            }
+        };
+        if self.sink.keys.is_empty() {
+            return session.write(&self.sink.target, Rows::Added { lines: &self.added, count: self.count });
+        }
+        let mut changes: Vec<(u64, Change<'_>)> = self
+            .changed
+            .iter()
+            .map(|(key, (number, row))| (*number, Change { key, row: row.as_deref() }))
+            .collect();
+        changes.sort_unstable_by_key(|(number, _)| *number);
+        let changes: Vec<Change<'_>> = changes.into_iter().map(|(_, change)| change).collect();
+        session.write(&self.sink.target, Rows::Changed(&changes))
+    }
+}
+
+impl SinkWriter<RecordBatch> for Writer {
+    fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
+        let kinds: Option<Int8Array> =
+            self.sink.changelog.map(|at| batch.column(at).as_primitive::<Int8Type>().clone());
+        let written = batch.project(&self.sink.written)?;
+        if self.sink.keys.is_empty() {
+            self.rows.encode(&written, &mut self.added)?;
+            self.count += batch.num_rows();
+            self.bytes = self.added.len();
+        } else {
+            let (mut rows, mut ends) = (Vec::new(), Vec::new());
+            let (mut keys, mut key_ends) = (Vec::new(), Vec::new());
+            self.rows.encode_rows(&written, &mut rows, &mut ends)?;
+            self.key.encode_rows(&batch.project(&self.sink.keys)?, &mut keys, &mut key_ends)?;
+            let line = |bytes: &[u8], ends: &[usize], row: usize| {
+                let start = row.checked_sub(1).map_or(0, |before| ends[before] + 1);
+                bytes[start..=ends[row]].to_vec()
+            };
+            for row in 0..batch.num_rows() {
+                let is_new = kinds.as_ref().is_none_or(|kinds| matches!(kinds.value(row), 0 | 2));
+                let value = is_new.then(|| line(&rows, &ends, row));
+                self.bytes += value.as_ref().map_or(0, Vec::len);
+                self.changes += 1;
+                self.changed.insert(line(&keys, &key_ends, row), (self.changes, value));
+            }
+        }
+        if self.count.max(self.changed.len()) >= self.sink.max_rows.max(1) || self.bytes >= MAX_BYTES {
+            return self.flush();
+        }
+        if !self.sink.interval.is_zero() {
+            self.due.get_or_insert(self.clock.now_ms() + self.sink.interval.as_millis() as i64);
+        }
+        Ok(())
+    }
+
+    fn prepare_commit(&mut self, _checkpoint: CheckpointId) -> OperatorResult<Vec<Committable>> {
+        self.flush()?;
+        Ok(Vec::new())
+    }
+
+    fn next_processing_time(&self) -> Option<Timestamp> {
+        self.due
+    }
+
+    fn on_processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()> {
+        if self.due.is_some_and(|due| due <= now_ms) { self.flush() } else { Ok(()) }
+    }
+}

@@ -1,0 +1,455 @@
+//! From the events of committed transactions to rows. Does no I/O but through [`Catalog`] and [`Compare`].
+//!
+//! Invariant: once the window is decided, the rows collected are exactly the changes between the progress that was taken last and the progress now.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+use streamkeeper_types::zone::Zone;
+
+use super::charset::Charset;
+use super::events::{Body, Query, RowsEvent, TableMap};
+use super::layout::Kind;
+use super::place::Offset;
+use super::progress::{Progress, Read, Table, Tables};
+use super::reading::Reading;
+use super::statements::{Catalog, Follower, Pattern, Statement};
+use super::stored::Stored;
+use super::texts::Texts;
+use super::transactions::{Step, Transactions};
+use super::window::{Change, Compare, Window};
+use crate::db::cdc::{Rows, Wanted};
+use crate::db::mysql::client::Reader;
+
+/// Tables get new numbers whenever the server opens them.
+const MAX_MAPS: usize = 4096;
+
+/// What is wanted of the log.
+#[derive(Clone)]
+pub(super) struct Interest {
+    pub(super) pattern: Pattern,
+    pub(super) wanted: Arc<Wanted>,
+    /// The columns of the declared PRIMARY KEY.
+    pub(super) key: Vec<String>,
+}
+
+/// How the rows of a table are read from events.
+struct Map {
+    /// The event that has said so.
+    event: Vec<u8>,
+    /// Among those that are read.
+    table: Option<usize>,
+    /// Of all columns: the form of its values, and their kind if they are needed.
+    columns: Vec<(Stored, Option<Kind>)>,
+    /// `None`: its rows are only counted.
+    reading: Option<Arc<Reading>>,
+}
+
+pub(super) struct Changes {
+    pub(super) log: Transactions,
+    pub(super) told: Told,
+}
+
+/// What was made of the log's events.
+pub(super) struct Told {
+    interest: Interest,
+    zone: Zone,
+    /// Another reader may have come further than the progress that this one began with.
+    pub(super) is_restored: bool,
+    pub(super) tables: Arc<Tables>,
+    pub(super) rows: Rows,
+    pub(super) window: Window,
+    /// How many changes of the transaction were told, by this reader or an earlier one, and how many this one has seen.
+    within: u64,
+    seen: u64,
+    maps: HashMap<u64, Map>,
+    /// Room for the old and the new row, the places of their columns, and a value.
+    images: [Texts; 2],
+    places: Vec<Option<Range<usize>>>,
+    pub(super) room: Vec<u8>,
+}
+
+impl Changes {
+    pub(super) fn new(interest: &Interest, zone: Zone, progress: &Progress) -> Self {
+        let told = Told {
+            interest: interest.clone(),
+            zone,
+            is_restored: false,
+            tables: progress.tables.clone(),
+            rows: Rows::new(interest.wanted.clone()),
+            window: Window::default(),
+            within: progress.within,
+            seen: 0,
+            maps: HashMap::new(),
+            images: Default::default(),
+            places: Vec::new(),
+            room: Vec::new(),
+        };
+        Self {
+            log: Transactions::new(progress.at.clone(), progress.within > 0, interest.pattern.clone()),
+            told,
+        }
+    }
+
+    /// Takes the server's next event, when [`Changes::step`] has nothing to do.
+    pub(super) fn take(&mut self, event: &[u8]) -> OperatorResult<()> {
+        self.log.take(event).map_err(|reason| {
+            OperatorError::fatal(format!("the log behind {}: {reason}", self.log.at.offset))
+        })
+    }
+
+    /// Makes rows of one event. False: there is none.
+    pub(super) fn step(&mut self, server: &mut (impl Catalog + Compare)) -> OperatorResult<bool> {
+        let told = &mut self.told;
+        match self.log.next().map_err(|reason| OperatorError::fatal(format!("the log: {reason}")))? {
+            None => return Ok(false),
+            Some(Step::End) => {
+                (told.within, told.seen) = (0, 0);
+                if told.maps.len() > MAX_MAPS {
+                    told.maps.clear();
+                }
+            }
+            Some(Step::Event(event, file)) => match event.body {
+                Body::Query(query) if told.is_new() => {
+                    told.decide(server)?;
+                    told.follow(&query, Offset { file: file.to_owned(), bytes: event.end.into() }, server)?;
+                }
+                Body::Table(map) => told.describe(&map)?,
+                Body::Rows(rows) => told.change(&rows, i64::from(event.time) * 1000)?,
+                _ => {}
+            },
+        }
+        Ok(true)
+    }
+
+    /// Notes how far it has come. The window must be decided.
+    pub(super) fn note(&self, progress: &mut Progress) {
+        progress.at.clone_from(&self.log.at);
+        (progress.within, progress.tables) = (self.told.within, self.told.tables.clone());
+    }
+
+    /// Whether all before an offset is told, and nothing of a transaction behind it.
+    pub(super) fn has_reached(&self, offset: &Offset) -> bool {
+        self.log.at.offset.reaches(offset) && self.told.within == 0
+    }
+}
+
+impl Told {
+    pub(super) fn reading(&self, table: &Table) -> OperatorResult<Reading> {
+        Reading::new(table, &self.interest.wanted.columns, &self.interest.key, self.zone)
+    }
+
+    /// Says which rows of a table were told. Between transactions only.
+    pub(super) fn set_read(&mut self, table: usize, read: Read) {
+        let table = &mut Arc::make_mut(&mut self.tables).read[table];
+        // The log was read up to its end, so the layout is that of this place.
+        (table.read, table.assumed) = (read, None);
+        self.maps.clear();
+    }
+
+    /// Tells those changes of the table that is being read which are of rows that were told.
+    pub(super) fn decide(&mut self, server: &mut dyn Compare) -> OperatorResult<()> {
+        let last = self.tables.read.iter().find_map(|table| match &table.read {
+            Read::UpTo { last, .. } => Some(last.as_slice()),
+            _ => None,
+        });
+        self.window.decide(last.unwrap_or_default(), server, |change, is_told| {
+            let Change { reading, row, kind, is_new, time } = change;
+            let kinds =
+                if is_told { std::slice::from_ref(kind) } else { of_unread(self.is_restored, *is_new) };
+            kinds
+                .iter()
+                .try_for_each(|kind| reading.tell(row.row(), *kind, *time, &mut self.rows, &mut self.room))
+        })
+    }
+
+    /// Counts a change. False: an earlier reader has told it.
+    fn is_new(&mut self) -> bool {
+        count(&mut self.seen, &mut self.within)
+    }
+
+    fn follow(&mut self, query: &Query<'_>, at: Offset, catalog: &mut dyn Catalog) -> OperatorResult<()> {
+        let charset = match query.collation.filter(|_| !query.text.is_ascii()) {
+            Some(collation) => Charset::named(&catalog.charset_of_collation(collation)?),
+            None => None,
+        };
+        let text =
+            String::from_utf8_lossy(charset.unwrap_or(Charset::Utf8).decode(query.text, &mut self.room));
+        let database = String::from_utf8_lossy(query.database);
+        let statement = &Statement { text: &text, database: &database, has_escapes: query.has_escapes, at };
+        let (pattern, tables) = (&self.interest.pattern, &mut self.tables);
+        let mut follower = Follower { statement, pattern, tables, catalog, touched: Vec::new() };
+        follower.follow()?;
+        if !follower.touched.is_empty() {
+            self.window.is_spoiled = true;
+            self.maps.clear();
+        }
+        Ok(())
+    }
+
+    fn describe(&mut self, map: &TableMap<'_>) -> OperatorResult<()> {
+        if self.maps.get(&map.id).is_some_and(|known| known.event == map.whole) {
+            return Ok(());
+        }
+        let is_it = |table: &Table| {
+            table.name.database.as_bytes() == map.database && table.name.table.as_bytes() == map.table
+        };
+        let table = self.tables.read.iter().position(is_it);
+        let name = || [map.database, map.table].map(String::from_utf8_lossy).join(".");
+        let stored = map.columns().ok_or_else(|| {
+            OperatorError::fatal(format!(
+                "table {} has a column whose form is not known. If it is a time of before MySQL 5.6, run ALTER TABLE … FORCE",
+                name()
+            ))
+        })?;
+        if table.is_none() {
+            notice::warn(format_args!(
+                "table {} fits the pattern, and is not read: it was not there when the job began. \
+                 'scan.newly-added-table.enabled' = 'true' adds such tables when it is restored",
+                name()
+            ));
+        }
+        let is_needed =
+            |table: &Table| table.read != Read::Nothing || (self.is_restored && table.assumed.is_none());
+        let reading = match table.filter(|at| is_needed(&self.tables.read[*at])) {
+            Some(at) => Some(Arc::new(self.reading_by(at, &stored)?)),
+            None => None,
+        };
+        let mut columns: Vec<_> = stored.into_iter().map(|stored| (stored, None)).collect();
+        for source in reading.iter().flat_map(|reading| &reading.sources) {
+            columns[source.at].1 = Some(source.kind.clone());
+        }
+        self.maps.insert(map.id, Map { event: map.whole.to_vec(), table, columns, reading });
+        Ok(())
+    }
+
+    /// Of a table whose columns the log has in these forms.
+    fn reading_by(&mut self, number: usize, stored: &[Stored]) -> OperatorResult<Reading> {
+        let table = &self.tables.read[number];
+        let (name, known) = (&table.name, &table.layout.columns);
+        // MariaDB keeps the hashes of long unique keys in hidden columns at the end.
+        let is_hidden = |more: &[Stored]| more.iter().all(|stored| *stored == Stored::Integer(8));
+        let fits = |(stored, kind): (&Stored, &Kind)| stored.is_of(kind) || matches!(kind, Kind::Other(_));
+        if !stored.get(known.len()..).is_some_and(is_hidden)
+            || !stored.iter().zip(known.iter().map(|column| &column.kind)).all(fits)
+        {
+            let why = match table.assumed {
+                Some(_) => "they were changed behind the place where reading began",
+                None => "they were changed by a statement that is not in the log",
+            };
+            return Err(OperatorError::fatal(format!(
+                "table {name} has other columns in the log than are known of it: {why}. Start the job anew, with 'scan.startup.mode' = 'initial'"
+            )));
+        }
+        let reading = self.reading(table)?;
+        if let Some(source) =
+            reading.sources.iter().find(|source| matches!(stored[source.at], Stored::Compressed(_)))
+        {
+            let column = &known[source.at].name;
+            return Err(OperatorError::fatal(format!(
+                "column `{column}` of table {name} is COMPRESSED, and cannot be read from the log"
+            )));
+        }
+        if table.assumed.as_ref().is_some_and(|assumed| !assumed.is_used) {
+            Arc::make_mut(&mut self.tables).read[number]
+                .assumed
+                .iter_mut()
+                .for_each(|assumed| assumed.is_used = true);
+        }
+        Ok(reading)
+    }
+
+    fn change(&mut self, event: &RowsEvent<'_>, time: i64) -> OperatorResult<()> {
+        let Some(map) = self.maps.get(&event.table) else { return Ok(()) };
+        let table = map.table.map(|at| &self.tables.read[at]);
+        let which = || table.map_or_else(|| "a table".to_owned(), |table| format!("table {}", table.name));
+        let mut rest = event.rows.map_err(|setting| {
+            OperatorError::fatal(format!(
+                "the log does not have the whole rows of {}: set {setting} in the server and in all sessions, and start the job anew",
+                which()
+            ))
+        })?;
+        self.window.is_spoiled |= map.table.is_some() && self.window.of_whole == map.table;
+        while !rest.0.is_empty() {
+            let sides = [event.has_old, event.has_new];
+            for (image, _) in self.images.iter_mut().zip(sides).filter(|(_, is_there)| *is_there) {
+                map.decode(&mut rest, image, &mut self.places).ok_or_else(|| {
+                    OperatorError::fatal(format!("the log has a malformed row of {}", which()))
+                })?;
+            }
+            let is_new = count(&mut self.seen, &mut self.within);
+            let (true, Some(reading), Some(table)) = (is_new, &map.reading, table) else { continue };
+            // An update that gives a row another key is the end of one row, and the beginning of another.
+            let [old, new] = self.images.each_ref().map(Texts::row);
+            let is_update =
+                sides == [true; 2] && old.values(reading.keys_from).eq(new.values(reading.keys_from));
+            let kinds = if is_update { [UPDATE_BEFORE, UPDATE_AFTER] } else { [DELETE, INSERT] };
+            for side in (0..2).filter(|side| sides[*side]) {
+                let (row, kind, is_new) = (&self.images[side], kinds[side], side == 1);
+                let told = match table.read {
+                    Read::All => &[kind][..],
+                    Read::UpTo { .. } => {
+                        self.window.add(Change {
+                            reading: reading.clone(),
+                            row: row.clone(),
+                            kind,
+                            is_new,
+                            time,
+                        });
+                        &[]
+                    }
+                    Read::Nothing | Read::Some => of_unread(self.is_restored, is_new),
+                };
+                for kind in told {
+                    reading.tell(row.row(), *kind, time, &mut self.rows, &mut self.room)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// As what an old or a new row of a change is told that comes before the row's chunk.
+///
+/// A reader that has failed may have told the row behind its last checkpoint, to a sink that takes nothing back. So an old row comes and goes: that
+/// changes no sum, and removes it there.
+fn of_unread(is_restored: bool, is_new: bool) -> &'static [i8] {
+    if is_restored && !is_new { &[INSERT, DELETE] } else { &[] }
+}
+
+fn count(seen: &mut u64, told: &mut u64) -> bool {
+    *seen += 1;
+    let is_new = *seen > *told;
+    *told = (*told).max(*seen);
+    is_new
+}
+
+impl Map {
+    /// Takes a row, and puts the texts of the reading's sources into `image`.
+    fn decode(
+        &self,
+        rest: &mut Reader<'_>,
+        image: &mut Texts,
+        places: &mut Vec<Option<Range<usize>>>,
+    ) -> Option<()> {
+        let nulls = rest.take(self.columns.len().div_ceil(8))?;
+        image.clear();
+        places.clear();
+        for (at, (stored, kind)) in self.columns.iter().enumerate() {
+            let (begin, is_null) = (image.bytes.len(), nulls[at / 8] >> (at % 8) & 1 == 1);
+            if !is_null {
+                let value = stored.take(rest)?;
+                kind.as_ref().map_or(Some(()), |kind| stored.write(kind, value, &mut image.bytes))?;
+            }
+            places.push((!is_null).then_some(begin..image.bytes.len()));
+        }
+        image.values.extend(
+            self.reading.iter().flat_map(|reading| &reading.sources).map(|source| places[source.at].clone()),
+        );
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::AsArray;
+    use arrow::datatypes::Int32Type;
+    use streamkeeper_types::schema::{Field, TypeKind};
+
+    use super::super::progress::KeyColumn;
+    use super::super::statements::tests::{Now, pattern};
+    use super::super::transactions::tests::log;
+    use super::*;
+    use crate::api::table::{ScanRequest, TableDescriptor};
+
+    impl Compare for Now {
+        fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
+            Ok(keys.iter().map(|key| key.as_str() <= last).collect())
+        }
+    }
+
+    fn changes(progress: &Progress) -> Changes {
+        let table = TableDescriptor {
+            columns: vec![Field::new("id", TypeKind::Int.into())],
+            ..TableDescriptor::default()
+        };
+        let request = ScanRequest { projection: vec![0], ..ScanRequest::default() };
+        let wanted = Arc::new(Wanted::new(&table, &request, None, true).expect("it is there"));
+        Changes::new(&Interest { pattern: pattern(), wanted, key: Vec::new() }, Zone::UTC, progress)
+    }
+
+    /// Until the log ends, or so many rows are collected.
+    fn read(changes: &mut Changes, words: &str, most: usize) -> OperatorResult<Vec<i32>> {
+        'log: for event in log(words) {
+            changes.take(&event)?;
+            while changes.step(&mut Now)? {
+                if changes.told.rows.len() >= most {
+                    break 'log;
+                }
+            }
+        }
+        changes.told.decide(&mut Now)?;
+        Ok(changes.told.rows.finish()?.column(0).as_primitive::<Int32Type>().values().to_vec())
+    }
+
+    #[test]
+    fn a_reader_goes_on_in_the_middle_of_a_transaction() {
+        let words = "{|CREATE TABLE t (id tinyint)|t|+12|+34|}";
+        let (mut progress, mut first) = (Progress::default(), changes(&Progress::default()));
+        assert_eq!(read(&mut first, words, 2).expect("rows"), [1, 2]);
+        first.note(&mut progress);
+        let stored = serde_json::to_string(&progress).expect("JSON");
+        let mut second = changes(&serde_json::from_str(&stored).expect("the same"));
+        assert_eq!(read(&mut second, words, 9).expect("rows"), [3, 4]);
+        assert!(second.has_reached(&Offset { file: String::new(), bytes: 600 }));
+    }
+
+    #[test]
+    fn changes_of_rows_that_were_not_told_go_into_their_chunk() {
+        let mut changes = changes(&Progress::default());
+        read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
+        let key = vec![KeyColumn { name: "id".into(), collation: None }];
+        changes.told.set_read(0, Read::UpTo { key, last: vec![b"3".to_vec()] });
+        assert_eq!(read(&mut changes, "{|t|+2458|}", 9).expect("rows"), [2]);
+        // The query has seen 5, and not yet 4.
+        let chunk = Texts { bytes: b"56".to_vec(), values: [0..1, 0..1, 1..2, 1..2].map(Some).to_vec() };
+        let reading = changes.told.reading(&changes.told.tables.read[0]).expect("it has the column");
+        let mut rows: Vec<u8> = Vec::new();
+        let finished =
+            std::mem::take(&mut changes.told.window).finish(&reading, (&chunk, false), &mut Now, |row| {
+                rows.extend(row.values(1).flatten().flatten());
+                Ok(())
+            });
+        finished.expect("the server answers");
+        rows.sort_unstable();
+        assert_eq!(rows, b"456");
+    }
+
+    #[test]
+    fn after_a_restore_an_unread_row_that_goes_is_taken_back() {
+        let key = vec![KeyColumn { name: "id".into(), collation: None }];
+        for so_far in [Read::Nothing, Read::UpTo { key, last: vec![b"3".to_vec()] }] {
+            let mut changes = changes(&Progress::default());
+            read(&mut changes, "[|CREATE TABLE t (id tinyint)", 9).expect("a table");
+            changes.told.set_read(0, so_far.clone());
+            assert_eq!(read(&mut changes, "{|t|+5|-4|}", 9).expect("rows"), [0; 0]);
+            changes.told.is_restored = true;
+            changes.told.set_read(0, so_far);
+            assert_eq!(read(&mut changes, "{|t|+6|-7|}", 9).expect("rows"), [7, 7]);
+        }
+    }
+
+    #[test]
+    fn rows_of_another_layout_are_refused() {
+        for (columns, said) in
+            [("id date", "other columns in the log"), ("di int", "has no column `id`; it has `di`")]
+        {
+            let words = format!("[|CREATE TABLE t ({columns})|{{|t|+1|}}");
+            let error = read(&mut changes(&Progress::default()), &words, 9).expect_err(columns).to_string();
+            assert!(error.contains(said), "{error}");
+        }
+    }
+}

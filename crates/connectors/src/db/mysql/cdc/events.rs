@@ -1,0 +1,207 @@
+//! The events of the binary log, version 4, of MySQL and MariaDB: the few that tell transactions, statements and rows.
+
+use super::place::Gtid;
+use super::stored::Stored;
+use crate::db::mysql::client::Reader;
+
+const HEADER: usize = 19;
+const ROTATE: u8 = 4;
+const FORMAT: u8 = 15;
+/// Of an event that a reader may pass over if it does not know it.
+const IGNORABLE: u64 = 0x80;
+/// In a session's `sql_mode`.
+const NO_BACKSLASH_ESCAPES: u64 = 1 << 20;
+
+pub(super) struct Event<'a> {
+    /// Seconds since the epoch.
+    pub(super) time: u32,
+    /// Where the next one begins in the file; 0: this one is not in a file.
+    pub(super) end: u32,
+    pub(super) body: Body<'a>,
+}
+
+pub(super) enum Body<'a> {
+    /// What follows is of this file, from this offset on.
+    Rotate(&'a [u8], u64),
+    /// A file begins.
+    Format,
+    /// The server has nothing to tell, up to this offset if it is not the event's end.
+    Heartbeat(Option<u64>),
+    /// A transaction begins. It is one statement, unless that is BEGIN.
+    Begin {
+        gtid: Option<Gtid>,
+        is_single: bool,
+    },
+    Query(Query<'a>),
+    Commit,
+    /// An XA transaction ends, which is decided later.
+    Prepare,
+    Table(TableMap<'a>),
+    Rows(RowsEvent<'a>),
+    Other,
+}
+
+pub(super) struct Query<'a> {
+    pub(super) database: &'a [u8],
+    pub(super) text: &'a [u8],
+    pub(super) has_escapes: bool,
+    /// Tells the character set of the text.
+    pub(super) collation: Option<u16>,
+}
+
+/// How the rows of a table are stored in the events that follow.
+pub(super) struct TableMap<'a> {
+    pub(super) id: u64,
+    pub(super) database: &'a [u8],
+    pub(super) table: &'a [u8],
+    pub(super) whole: &'a [u8],
+    columns: Reader<'a>,
+}
+
+impl TableMap<'_> {
+    /// `None`: it is malformed, or a type is unknown.
+    pub(super) fn columns(&self) -> Option<Vec<Stored>> {
+        let mut rest = self.columns;
+        let (types, mut details) = (rest.text()?, Reader(rest.text()?));
+        types.iter().map(|code| Stored::of(*code, &mut details)).collect()
+    }
+}
+
+pub(super) struct RowsEvent<'a> {
+    pub(super) table: u64,
+    pub(super) has_old: bool,
+    pub(super) has_new: bool,
+    /// The rows, or by which setting of the server they cannot be read.
+    pub(super) rows: Result<Reader<'a>, &'static str>,
+}
+
+/// Takes the checksum off an event, and looks at it. `has_checksums` follows what each file says of itself.
+pub(super) fn checked<'a>(event: &'a [u8], has_checksums: &mut bool) -> Result<&'a [u8], String> {
+    let (Some(code), Some((rest, sum))) = (event.get(4), event.split_last_chunk::<4>()) else {
+        return Err("an event is too short".into());
+    };
+    let is_right = || crc32fast::hash(rest) == u32::from_le_bytes(*sum);
+    match *code {
+        FORMAT => {
+            *has_checksums = rest.last() == Some(&1);
+            Ok(rest)
+        }
+        // The first one comes before any file has said so.
+        ROTATE => Ok(if is_right() { rest } else { event }),
+        _ if !*has_checksums => Ok(event),
+        _ if is_right() => Ok(rest),
+        _ => Err("an event has a wrong checksum".into()),
+    }
+}
+
+/// An event without its checksum.
+pub(super) fn decode(event: &[u8]) -> Result<Event<'_>, String> {
+    let Some((header, body)) = event.split_at_checked(HEADER) else {
+        return Err("an event is too short".into());
+    };
+    let field = |at: usize, bytes| Reader(&header[at..]).number(bytes).unwrap_or_default();
+    let code = header[4];
+    let body = match code {
+        26 => return Err("the server has noted an incident: changes are missing in it".into()),
+        40 => return Err("a transaction is compressed: set binlog_transaction_compression = OFF".into()),
+        165 => return Err("a statement is compressed: set log_bin_compress = OFF".into()),
+        43..=159 | 172.. if field(17, 2) & IGNORABLE == 0 => {
+            return Err(format!("events of type {code} are not known"));
+        }
+        _ => body_of(code, field(5, 4) as u32, Reader(body))
+            .ok_or_else(|| format!("an event of type {code} is malformed"))?,
+    };
+    Ok(Event { time: field(0, 4) as u32, end: field(13, 4) as u32, body })
+}
+
+fn body_of(code: u8, server: u32, mut body: Reader<'_>) -> Option<Body<'_>> {
+    Some(match code {
+        2 => Body::Query(query(body)?),
+        ROTATE => {
+            let offset = body.number(8)?;
+            Body::Rotate(body.0, offset)
+        }
+        FORMAT => Body::Format,
+        16 => Body::Commit,
+        19 => {
+            let (whole, id) = (body.0, body.number(6)?);
+            body.take(2)?;
+            let mut name = || {
+                let length = body.number(1)? as usize;
+                Some(&body.take(length + 1)?[..length])
+            };
+            let (database, table) = (name()?, name()?);
+            Body::Table(TableMap { id, database, table, whole, columns: body })
+        }
+        23..=25 => Body::Rows(rows(body, code - 23, false)?),
+        30..=32 => Body::Rows(rows(body, code - 30, true)?),
+        39 => unreadable(body, "binlog_row_value_options = ''")?,
+        166..=171 => unreadable(body, "log_bin_compress = OFF")?,
+        27 => Body::Heartbeat(None),
+        41 => loop {
+            let (field, value) = (body.length()?, body.text()?);
+            if field == 2 {
+                break Body::Heartbeat(Some(Reader(value).length()? as u64));
+            }
+        },
+        33 => {
+            body.take(1)?;
+            let gtid = Gtid::MySql { server: body.take(16)?.try_into().ok()?, number: body.number(8)? };
+            Body::Begin { gtid: Some(gtid), is_single: true }
+        }
+        // Without a GTID, or with a tag.
+        34 | 42 => Body::Begin { gtid: None, is_single: true },
+        38 if body.number(1)? == 0 => Body::Prepare,
+        38 => Body::Commit,
+        162 => {
+            let (number, domain) = (body.number(8)?, body.number(4)? as u32);
+            Body::Begin {
+                gtid: Some(Gtid::MariaDb { domain, server, number }),
+                is_single: body.number(1)? & 1 != 0,
+            }
+        }
+        _ => Body::Other,
+    })
+}
+
+fn query(mut body: Reader<'_>) -> Option<Query<'_>> {
+    body.take(8)?;
+    let length = body.number(1)? as usize;
+    body.take(2)?;
+    let settings = body.number(2)? as usize;
+    let mut settings = Reader(body.take(settings)?);
+    let database = &body.take(length + 1)?[..length];
+    let mut query = Query { database, text: body.0, has_escapes: true, collation: None };
+    // Those that matter are among the first.
+    loop {
+        match settings.number(1) {
+            Some(0 | 3) => _ = settings.take(4)?,
+            Some(1) => query.has_escapes = settings.number(8)? & NO_BACKSLASH_ESCAPES == 0,
+            Some(6) => _ = settings.text()?,
+            Some(4) => return Some(Query { collation: Some(settings.number(2)? as u16), ..query }),
+            _ => return Some(query),
+        }
+    }
+}
+
+fn unreadable<'a>(mut body: Reader<'a>, setting: &'static str) -> Option<Body<'a>> {
+    Some(Body::Rows(RowsEvent { table: body.number(6)?, has_old: true, has_new: true, rows: Err(setting) }))
+}
+
+/// `what`: 0 for inserts, 1 for updates, 2 for deletions.
+fn rows(mut body: Reader<'_>, what: u8, has_extra: bool) -> Option<RowsEvent<'_>> {
+    let table = body.number(6)?;
+    body.take(2)?;
+    if has_extra {
+        let length = body.number(2)? as usize;
+        body.take(length.checked_sub(2)?)?;
+    }
+    let count = body.length()?;
+    let mut is_whole = true;
+    for _ in 0..if what == 1 { 2 } else { 1 } {
+        let present = body.take(count.div_ceil(8))?;
+        is_whole &= (0..count).all(|at| present[at / 8] >> (at % 8) & 1 == 1);
+    }
+    let rows = if is_whole { Ok(body) } else { Err("binlog_row_image = FULL") };
+    Some(RowsEvent { table, has_old: what > 0, has_new: what < 2, rows })
+}

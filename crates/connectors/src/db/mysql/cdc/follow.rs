@@ -1,0 +1,189 @@
+//! Reads the log, and hands on its rows with the progress.
+
+use std::time::{Duration, Instant};
+
+use ring::rand::{SecureRandom, SystemRandom};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+
+use super::changes::Changes;
+use super::place::{Gtids, Offset, encoded};
+use super::progress::{Place, Progress, Read};
+use super::server::{Server, literal};
+use super::setup::check_variables;
+use super::{Settings, Start};
+use crate::db::cdc::{Log, Outlet};
+use crate::db::mysql::client::{Address, Connection};
+use crate::db::{Failure, Role};
+
+/// The server says so often that it is there, and where its log ends.
+const HEARTBEAT: Duration = Duration::from_millis(500);
+/// If it says nothing for so long it is lost.
+const SILENCE: Duration = Duration::from_secs(120);
+/// However much else is in the server's log, rows and the progress are handed on so often.
+const NOTE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// One attempt to read.
+pub(super) struct Session<'a> {
+    pub(super) settings: &'a Settings,
+    pub(super) server: Server,
+    pub(super) changes: Changes,
+    /// `None`: only the tables are read.
+    pub(super) stream: Option<Connection>,
+    pub(super) told: &'a mut Progress,
+    pub(super) outlet: &'a Outlet<Progress>,
+    sent_at: Instant,
+}
+
+impl Log for Settings {
+    type Progress = Progress;
+
+    const NAME: &str = "mysql-cdc";
+
+    fn attempt(&self, told: &mut Progress, outlet: &Outlet<Progress>) -> OperatorResult<()> {
+        let mut server = Server::open(&self.address)?;
+        if !self.is_bounded() {
+            check_variables(&server)?;
+        }
+        let is_restored = !told.server.is_empty();
+        if !is_restored {
+            if !outlet.is_first && self.start == Start::Initial {
+                notice::warn(format_args!(
+                    "the job has failed before its first checkpoint, and reads {} anew: a sink that has shown rows keeps those that were deleted since",
+                    self.names
+                ));
+            }
+            *told = self.begin(&mut server)?;
+            outlet.send(None, told);
+        }
+        self.go_on(told, &mut server)?;
+        let zone = self.zone.or_else(|| told.zone.parse().ok());
+        let zone = zone.ok_or_else(|| {
+            server.fatal(format!("its time zone {} is not known: set 'server-time-zone'", told.zone))
+        })?;
+        let mut changes = Changes::new(&self.interest, zone, told);
+        changes.told.is_restored = is_restored;
+        if told.at.gtids.is_some() {
+            // The server tells where that is in its own files.
+            changes.log.at.offset = Offset::default();
+        }
+        let stream = (!self.is_bounded()).then(|| open(&self.address, &told.at)).transpose();
+        let stream = stream.map_err(|failure| server.failed("cannot read the log", failure))?;
+        let mut session =
+            Session { settings: self, server, changes, stream, told, outlet, sent_at: Instant::now() };
+        match session.run() {
+            Err(_) if outlet.wishes.are_over() => Ok(()),
+            done => done,
+        }
+    }
+
+    fn retries(&self) -> u32 {
+        self.retries
+    }
+
+    fn is_bounded(&self) -> bool {
+        self.start == Start::Snapshot
+    }
+
+    fn has_unread(progress: &Progress) -> bool {
+        progress.server.is_empty() || progress.tables.read.iter().any(|table| table.read != Read::All)
+    }
+}
+
+/// A connection on which the log comes.
+fn open(address: &Address, from: &Place) -> Result<Connection, Failure> {
+    let mut connection =
+        Connection::open(&Address { answer_timeout: Some(SILENCE), ..address.clone() }, Role::Any)?;
+    let nanos = HEARTBEAT.as_nanos();
+    let mut settings = format!(
+        "SET @master_binlog_checksum = @@global.binlog_checksum, @source_binlog_checksum = @@global.binlog_checksum, \
+         @master_heartbeat_period = {nanos}, @source_heartbeat_period = {nanos}, @mariadb_slave_capability = 4"
+    );
+    if let Some(gtids @ Gtids::MariaDb(_)) = &from.gtids {
+        settings +=
+            &format!(", @slave_connect_state = {}, @slave_gtid_strict_mode = 1", literal(&gtids.to_string()));
+    }
+    connection.run(settings.as_bytes(), &mut |_| true)?;
+    // Nobody gives such an id to a server, and readers of the same table do not have to agree on theirs.
+    let mut id = [0; 4];
+    SystemRandom::new().fill(&mut id).map_err(|_| Failure::settings("there is no random number"))?;
+    let id = u32::from_le_bytes(id) >> 2 | 1 << 30;
+    match &from.gtids {
+        Some(Gtids::MySql(servers)) => connection.ask_for_log_without(id, &encoded(servers))?,
+        Some(Gtids::MariaDb(_)) => connection.ask_for_log(id, "", 4)?,
+        None => {
+            let offset = u32::try_from(from.offset.bytes);
+            let offset = offset
+                .map_err(|_| Failure::settings("the server cannot be asked for an offset beyond 4 GiB"))?;
+            connection.ask_for_log(id, &from.offset.file, offset)?;
+        }
+    }
+    Ok(connection)
+}
+
+/// What ends an attempt that nobody waits for.
+pub(super) fn unwanted() -> OperatorError {
+    OperatorError::fatal("nobody wants more")
+}
+
+impl Session<'_> {
+    fn run(&mut self) -> OperatorResult<()> {
+        self.read_tables()?;
+        while self.stream.is_some() {
+            self.server.rest();
+            self.read_event()?;
+            let is_idle = self.stream.as_ref().is_some_and(|stream| !stream.has_more());
+            if (is_idle && self.changes.told.rows.len() > 0) || self.sent_at.elapsed() > NOTE_INTERVAL {
+                self.send()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the log up to where it ends now.
+    pub(super) fn catch_up(&mut self) -> OperatorResult<()> {
+        if self.stream.is_some() {
+            let end = self.server.end()?;
+            while !self.changes.has_reached(&end) {
+                self.read_event()?;
+            }
+        }
+        self.changes.told.decide(&mut self.server)
+    }
+
+    fn read_event(&mut self) -> OperatorResult<()> {
+        let Some(stream) = self.stream.as_mut().filter(|_| !self.outlet.wishes.are_over()) else {
+            return Err(unwanted());
+        };
+        match stream.event() {
+            Ok(event) => self.changes.take(event)?,
+            Err(mut failure) => {
+                let at = &self.told.at;
+                let at = at.gtids.as_ref().map_or_else(|| at.offset.to_string(), Gtids::to_string);
+                if !failure.may_pass && failure.is("HY000") {
+                    failure.message += ". If that log was deleted, changes are missing: start the job anew, and let the server keep its \
+                                        log for longer (binlog_expire_logs_seconds)";
+                }
+                return Err(self.server.failed(&format!("cannot read the log behind {at}"), failure));
+            }
+        }
+        while self.changes.step(&mut self.server)? {
+            if self.changes.told.window.is_full() {
+                self.changes.told.decide(&mut self.server)?;
+            }
+            if self.changes.told.rows.is_full() {
+                self.send()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Hands on the rows collected, and waits for room.
+    pub(super) fn send(&mut self) -> OperatorResult<()> {
+        self.changes.told.decide(&mut self.server)?;
+        let rows = &mut self.changes.told.rows;
+        let batch = (rows.len() > 0).then(|| rows.finish()).transpose()?;
+        self.changes.note(self.told);
+        self.sent_at = Instant::now();
+        if self.outlet.send(batch, self.told) { Ok(()) } else { Err(unwanted()) }
+    }
+}

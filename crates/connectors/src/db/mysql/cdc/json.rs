@@ -1,0 +1,149 @@
+//! MySQL's binary form of JSON, as the text that the server writes of it.
+
+use std::io::Write as _;
+
+use streamkeeper_text::base64;
+use streamkeeper_types::text::number::write_i64;
+
+use super::packed::{decimal, write_clock, write_date_of, write_datetime};
+use crate::db::mysql::client::Reader;
+
+/// The server takes no deeper documents.
+const MAX_DEPTH: usize = 101;
+/// Parts of a damaged document may name each other.
+const MAX_BYTES: usize = 1 << 30;
+
+/// Appends a document. `None`: it is malformed.
+pub(super) fn write(document: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    match document.split_first() {
+        Some((kind, bytes)) => value(*kind, bytes, 0, out),
+        // What a column has that is NOT NULL and was given nothing.
+        None => value(4, &[0], 0, out),
+    }
+}
+
+fn value(kind: u8, bytes: &[u8], depth: usize, out: &mut Vec<u8>) -> Option<()> {
+    let mut rest = Reader(bytes);
+    match kind {
+        0..=3 if depth < MAX_DEPTH && out.len() < MAX_BYTES => container(kind, bytes, depth, out)?,
+        4 => out.extend_from_slice(["null", "true", "false"].get(rest.number(1)? as usize)?.as_bytes()),
+        5 => write_i64((rest.number(2)? as i16).into(), out),
+        6 => write_i64(rest.number(2)? as i64, out),
+        7 => write_i64((rest.number(4)? as i32).into(), out),
+        8 => write_i64(rest.number(4)? as i64, out),
+        9 => write_i64(rest.number(8)? as i64, out),
+        10 => write!(out, "{}", rest.number(8)?).ok()?,
+        11 => double(f64::from_bits(rest.number(8)?), out)?,
+        12 => string(sized(&mut rest)?, out),
+        15 => opaque(rest.number(1)?, sized(&mut rest)?, out)?,
+        _ => return None,
+    }
+    Some(())
+}
+
+/// An object or an array, small or large: its keys and values are where entries at its beginning say.
+fn container(kind: u8, bytes: &[u8], depth: usize, out: &mut Vec<u8>) -> Option<()> {
+    let (is_object, width) = (kind < 2, if kind & 1 == 1 { 4 } else { 2 });
+    let mut values = Reader(bytes);
+    let count = values.number(width)? as usize;
+    values.take(width)?;
+    let mut keys = Reader(values.take(if is_object { count * (width + 2) } else { 0 })?);
+    out.push(if is_object { b'{' } else { b'[' });
+    for at in 0..count {
+        if at > 0 {
+            out.extend_from_slice(b", ");
+        }
+        if is_object {
+            let (offset, length) = (keys.number(width)? as usize, keys.number(2)? as usize);
+            string(bytes.get(offset..offset + length)?, out);
+            out.extend_from_slice(b": ");
+        }
+        let (kind, entry) = (values.number(1)? as u8, values.take(width)?);
+        let is_within = matches!((kind, width), (4..=6, _) | (7 | 8, 4));
+        let bytes = if is_within { entry } else { bytes.get(Reader(entry).number(width)? as usize..)? };
+        value(kind, bytes, depth + 1, out)?;
+    }
+    out.push(if is_object { b'}' } else { b']' });
+    Some(())
+}
+
+/// Bytes behind their length, which has seven bits a byte.
+fn sized<'a>(rest: &mut Reader<'a>) -> Option<&'a [u8]> {
+    let mut length = 0;
+    for shift in (0..35).step_by(7) {
+        let byte = rest.number(1)? as usize;
+        length |= (byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return rest.take(length);
+        }
+    }
+    None
+}
+
+fn string(text: &[u8], out: &mut Vec<u8>) {
+    out.push(b'"');
+    for byte in text {
+        match byte {
+            b'"' | b'\\' => out.extend([b'\\', *byte]),
+            8 | 9 | 10 | 12 | 13 => out.extend([b'\\', b"btn fr"[usize::from(byte - 8)]]),
+            0..0x20 => _ = write!(out, "\\u{byte:04x}"),
+            _ => out.push(*byte),
+        }
+    }
+    out.push(b'"');
+}
+
+fn double(number: f64, out: &mut Vec<u8>) -> Option<()> {
+    let begin = out.len();
+    let is_whole = number.fract() == 0.0;
+    if number != 0.0 && (number.abs() < 1e-15 || (number.abs() >= 1e15 && is_whole)) {
+        return write!(out, "{number:e}").ok();
+    }
+    write!(out, "{number}").ok()?;
+    if !out[begin..].contains(&b'.') {
+        out.extend_from_slice(b".0");
+    }
+    Some(())
+}
+
+/// A value of a type that JSON does not have.
+fn opaque(kind: u64, bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    if let (246, [precision, scale, digits @ ..]) = (kind, bytes) {
+        return decimal(digits, usize::from(*precision), usize::from(*scale), out);
+    }
+    out.push(b'"');
+    if matches!(kind, 7 | 10..=12) {
+        let packed = Reader(bytes).number(8)? as i64;
+        out.extend((packed < 0).then_some(b'-'));
+        let (whole, micros) = (packed.unsigned_abs() >> 24, packed.unsigned_abs() & 0xff_ffff);
+        match kind {
+            10 => write_date_of(whole, out),
+            11 => write_clock([whole >> 12, whole >> 6 & 63, whole & 63], micros, 6, out),
+            _ => write_datetime(whole, micros, 6, out),
+        }
+    } else {
+        write!(out, "base64:type{kind}:").ok()?;
+        for (at, line) in bytes.chunks(57).enumerate() {
+            out.extend_from_slice(if at > 0 { b"\\n" } else { b"" });
+            base64::encode(line, out);
+        }
+    }
+    out.push(b'"');
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_document_is_written_as_by_the_server_and_a_damaged_one_is_refused() {
+        let document = b"\x00\x01\x00\x19\x00\x0b\x00\x01\x00\x02\x0c\x00a\x02\x00\x0d\x00\x05\xff\xff\x0c\x0a\x00\x02x\n";
+        let mut text = Vec::new();
+        assert_eq!(write(document, &mut text), Some(()));
+        assert_eq!(String::from_utf8_lossy(&text), r#"{"a": [-1, "x\n"]}"#);
+        assert!((1..document.len()).all(|length| write(&document[..length], &mut text).is_none()));
+        // An array that is its own element.
+        assert_eq!(write(b"\x02\x01\x00\x07\x00\x02\x00\x00", &mut text), None);
+    }
+}

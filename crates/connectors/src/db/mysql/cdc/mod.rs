@@ -1,0 +1,208 @@
+//! `mysql-cdc`: tables of MySQL and MariaDB and all that changes in them, by the options of Flink CDC.
+//!
+//! - `setup`: what has to be there, and where reading begins; `server`: what the server is asked
+//! - `follow`: reads the log, and between its transactions the tables' `chunks`; `window`: what changes meanwhile; `progress`, `place`: how far it has come
+//! - `events`: what the log consists of; `transactions`: those that were committed; `changes`: from them to rows
+//! - `statements`: what happens to tables; `layout`: their columns; `words`: what statements consist of
+//! - `stored`, `packed`, `json`: from the log's values to `texts`; `reading`: from these to batches, with `charset` and `geometry`
+
+mod changes;
+mod charset;
+mod chunks;
+mod events;
+mod follow;
+mod geometry;
+mod json;
+mod layout;
+mod options;
+mod packed;
+mod place;
+mod progress;
+mod reading;
+mod server;
+mod setup;
+mod statements;
+mod stored;
+mod texts;
+mod transactions;
+mod window;
+mod words;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use regex::{Regex, RegexBuilder};
+use streamkeeper_formats::options::Options;
+use streamkeeper_net::form::encoded;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::zone::Zone;
+
+use self::changes::Interest;
+use self::place::{Gtids, Offset};
+use self::progress::Place;
+use self::statements::Pattern;
+use crate::api::connector::{Connector, MetadataKeys};
+use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
+use crate::column_types::is_supported;
+use crate::db::cdc::{APPEND_ONLY, CdcSource, Wanted, is_append_only, metadata_type};
+use crate::db::mysql::client::Address;
+
+pub(crate) const CONNECTOR: Connector = Connector {
+    options: &[options::OPTIONS],
+    source: Some(table_source),
+    metadata: Some(MetadataKeys {
+        keys: "'table_name', 'database_name', 'op_ts' and 'row_kind'",
+        type_of: |key| metadata_type(key).filter(|_| key != "schema_name"),
+        written: &[],
+    }),
+    gives_changes: |given| !is_append_only(given),
+    ..Connector::new("mysql-cdc")
+};
+
+/// Where to begin when there is no checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Start {
+    /// With the tables, and then their log.
+    Initial,
+    /// With the tables, and nothing then.
+    Snapshot,
+    /// With what changes from now on.
+    Latest,
+    /// With the oldest log that is there, but not before a time in milliseconds since the epoch.
+    Earliest(Option<i64>),
+    At(Place),
+}
+
+/// What a table's options say.
+struct Settings {
+    address: Address,
+    /// The patterns of databases and tables, for messages.
+    names: String,
+    start: Start,
+    interest: Interest,
+    /// `None`: the server's.
+    zone: Option<Zone>,
+    chunk_rows: usize,
+    adds_tables: bool,
+    /// How often a lost connection is tried again.
+    retries: u32,
+}
+
+fn table_source(
+    table: &TableDescriptor,
+    request: &ScanRequest,
+    options: &Options<'_>,
+) -> Result<ScanTable, ConnectorError> {
+    // A SET may be read as its labels.
+    let has_form = |kind: &TypeKind| {
+        is_supported(kind)
+            || matches!(kind, TypeKind::Array(item) if matches!(item.kind, TypeKind::Varchar(_) | TypeKind::Char(_)))
+    };
+    if let Some(column) = table.columns.iter().find(|column| !has_form(&column.data_type.kind)) {
+        return Err(ConnectorError::invalid(format!(
+            "table `{}`: connector 'mysql-cdc' has no form for column `{}` of type {}",
+            table.name, column.name, column.data_type
+        )));
+    }
+    let zone = options.get("server-time-zone").map(|name| {
+        name.parse::<Zone>().ok().ok_or_else(|| {
+            options.invalid("server-time-zone", name, "a zone such as 'Asia/Shanghai' or '+08:00'")
+        })
+    });
+    let chunk_rows = match options.number::<u32>("scan.incremental.snapshot.chunk.size")? {
+        Some(0) => {
+            return Err(options.invalid("scan.incremental.snapshot.chunk.size", "0", "a number of rows"));
+        }
+        rows => rows.unwrap_or(8096) as usize,
+    };
+    let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
+    let settings = Settings {
+        address: address(&table.name, options)?,
+        names: format!("{}.{}", options.required("database-name")?, options.required("table-name")?),
+        start: start(options)?,
+        interest: Interest {
+            pattern: Pattern {
+                database: pattern("database-name", options)?,
+                table: pattern("table-name", options)?,
+            },
+            wanted: Arc::new(Wanted::new(table, request, None, has_kinds)?),
+            key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
+        },
+        zone: zone.transpose()?,
+        chunk_rows,
+        adds_tables: options.bool("scan.newly-added-table.enabled", false)?,
+        retries: options.number("connect.max-retries")?.unwrap_or(3),
+    };
+    options.finish()?;
+    let description = format!("mysql-cdc {} ({})", server::place(&settings.address), settings.names);
+    Ok(ScanTable { source: Arc::new(CdcSource(Arc::new(settings))), description })
+}
+
+fn pattern(option: &str, options: &Options<'_>) -> Result<Regex, ConnectorError> {
+    let text = options.required(option)?;
+    let whole = RegexBuilder::new(&format!("^(?:{text})$")).case_insensitive(true).build();
+    whole.map_err(|_| {
+        options.invalid(option, text, "a name, or a regular expression that does not look around")
+    })
+}
+
+fn start(options: &Options<'_>) -> Result<Start, ConnectorError> {
+    Ok(match options.get("scan.startup.mode").map(str::to_ascii_lowercase).as_deref() {
+        None | Some("initial") => Start::Initial,
+        Some("snapshot") => Start::Snapshot,
+        Some("latest-offset") => Start::Latest,
+        Some("earliest-offset") => Start::Earliest(None),
+        Some("timestamp") => {
+            options.required("scan.startup.timestamp-millis")?;
+            Start::Earliest(options.number("scan.startup.timestamp-millis")?)
+        }
+        Some("specific-offset") => Start::At(place(&options.within("scan.startup.specific-offset."))?),
+        Some(other) => {
+            let modes = "initial, latest-offset, earliest-offset, specific-offset, timestamp or snapshot";
+            return Err(options.invalid("scan.startup.mode", other, modes));
+        }
+    })
+}
+
+fn place(options: &Options<'_>) -> Result<Place, ConnectorError> {
+    for name in ["skip-events", "skip-rows"] {
+        if let Some(count) = options.get(name).filter(|count| *count != "0") {
+            return Err(options.invalid(name, count, "0: reading begins with a whole transaction"));
+        }
+    }
+    if let Some(text) = options.get("gtid-set") {
+        let gtids = Gtids::of_mysql(text).or_else(|| Gtids::of_mariadb(text));
+        let gtids = gtids.ok_or_else(|| options.invalid("gtid-set", text, "a set of GTIDs without tags"))?;
+        return Ok(Place { gtids: Some(gtids), ..Place::default() });
+    }
+    let file = options.required("file")?.to_owned();
+    options.required("pos")?;
+    let bytes = options.number::<u32>("pos")?.unwrap_or_default().max(4).into();
+    Ok(Place { offset: Offset { file, bytes }, ..Place::default() })
+}
+
+/// Where the server is, and who asks.
+fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError> {
+    let mode = options.get("debezium.database.ssl.mode").map(|mode| ("sslMode".to_owned(), mode.to_owned()));
+    let parameters = mode.into_iter().chain(options.within("jdbc.properties.").rest());
+    let parameters: Vec<String> =
+        parameters.map(|(name, value)| format!("{name}={}", encoded(&value).replace('+', "%20"))).collect();
+    let mut address = Address::of_url(&format!("///?{}", parameters.join("&"))).map_err(|expected| {
+        ConnectorError::invalid(format!(
+            "table `{table}`: 'jdbc.properties.*' are to be as in a URL, {expected}"
+        ))
+    })?;
+    for name in &address.ignored {
+        options.warn_ignored(&format!("jdbc.properties.{name}"));
+    }
+    address.hosts = vec![(options.required("hostname")?.to_owned(), options.number("port")?.unwrap_or(3306))];
+    options.required("username")?.clone_into(&mut address.user);
+    address.password = Some(options.required("password")?.to_owned());
+    address.connect_timeout = options.duration("connect.timeout", address.connect_timeout)?;
+    // A query may wait for a table that is being altered.
+    address.answer_timeout.get_or_insert(Duration::from_secs(600));
+    // Values come as they are stored, and so as the log has them.
+    address.settings.push("time_zone = '+00:00', sql_mode = '', character_set_results = NULL".to_owned());
+    Ok(address)
+}

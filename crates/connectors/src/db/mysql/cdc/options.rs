@@ -1,0 +1,77 @@
+//! What may be given for a table of `mysql-cdc`.
+
+use streamkeeper_formats::declared::{Declared, choice, flag, needless, only, secret, text};
+
+use crate::db::cdc::APPEND_ONLY;
+
+pub(super) const OPTIONS: &[Declared] = &[
+    text("hostname", "required", ""),
+    text("port", "3306", ""),
+    text("username", "required", ""),
+    secret("password", "required", ""),
+    text("database-name", "required", "a name, or a regular expression of names, whatever their case"),
+    text("table-name", "required", "the same: several tables may have the same columns"),
+    text(
+        "server-time-zone",
+        "the server's",
+        "in which a `timestamp` is read as TIMESTAMP, and a `datetime` as TIMESTAMP_LTZ: `Asia/Shanghai`, `+08:00`",
+    ),
+    choice(
+        "scan.startup.mode",
+        &["initial", "latest-offset", "earliest-offset", "specific-offset", "timestamp", "snapshot"],
+        "only the log, from its end, its beginning, a place or a time on; or only the tables as they are",
+    ),
+    text("scan.startup.specific-offset.file", "none", "with the next: where a transaction begins"),
+    text("scan.startup.specific-offset.pos", "none", ""),
+    text(
+        "scan.startup.specific-offset.gtid-set",
+        "none",
+        "instead of these: all transactions before the place",
+    ),
+    text("scan.startup.specific-offset.skip-events", "0", "nothing else is taken, as of the next"),
+    text("scan.startup.specific-offset.skip-rows", "0", ""),
+    text("scan.startup.timestamp-millis", "none", "since the epoch; the log has whole seconds"),
+    text("scan.incremental.snapshot.chunk.size", "8096", "so many rows are read by one query"),
+    flag(
+        "scan.newly-added-table.enabled",
+        "`false`",
+        "a restored job reads tables as well that fit the pattern only now, with `initial`",
+    ),
+    APPEND_ONLY,
+    text("connect.timeout", "30 s", ""),
+    text("connect.max-retries", "3", "after a lost connection"),
+    text(
+        "jdbc.properties.*",
+        "none",
+        "the parameters of a [URL](jdbc.md#mysql-and-mariadb), such as those of [TLS](jdbc.md#tls)",
+    ),
+    text("debezium.database.ssl.mode", "`preferred`", "another name of `jdbc.properties.sslMode`"),
+    only("debezium.snapshot.mode", "initial"),
+    only("use.legacy.json.format", "false"),
+    needless("chunk-key.even-distribution.factor.lower-bound"),
+    needless("chunk-key.even-distribution.factor.upper-bound"),
+    needless("chunk-meta.group.size"),
+    needless("connection.pool.size"),
+    needless("heartbeat.interval"),
+    needless("scan.incremental.close-idle-reader.enabled"),
+    needless("scan.incremental.snapshot.backfill.skip"),
+    needless("scan.incremental.snapshot.chunk.key-column"),
+    needless("scan.incremental.snapshot.enabled"),
+    needless("scan.incremental.snapshot.unbounded-chunk-first.enabled"),
+    needless("scan.parse.online.schema.changes.enabled"),
+    needless("scan.snapshot.fetch.size"),
+    needless("server-id"),
+    // Of Debezium, what changes how it gets values, and not what a column has in the end.
+    needless("debezium.bigint.unsigned.handling.mode"),
+    needless("debezium.connect.keep.alive"),
+    needless("debezium.connect.keep.alive.interval.ms"),
+    needless("debezium.decimal.handling.mode"),
+    needless("debezium.heartbeat.interval.ms"),
+    needless("debezium.include.schema.changes"),
+    needless("debezium.max.batch.size"),
+    needless("debezium.max.queue.size"),
+    needless("debezium.min.row.count.to.stream.results"),
+    needless("debezium.poll.interval.ms"),
+    needless("debezium.snapshot.fetch.size"),
+    needless("debezium.snapshot.locking.mode"),
+];

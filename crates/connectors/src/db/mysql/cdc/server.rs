@@ -1,0 +1,278 @@
+//! What the server is asked beside its log: how it is set, where its log ends, and what its tables are like.
+
+use std::collections::HashMap;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::layout::Layout;
+use super::place::Offset;
+use super::progress::{KeyColumn, Name};
+use super::reading::Reading;
+use super::statements::Catalog;
+use super::texts::Texts;
+use super::window::Compare;
+use super::words::{Words, tokens};
+use crate::db::mysql::client::{Address, Connection, Value};
+use crate::db::{Failure, Role};
+
+/// The SQL state of a table that is not there.
+const NO_TABLE: &str = "42S02";
+/// Of a query that compares keys, about.
+const MAX_QUERY_BYTES: usize = 256 << 10;
+
+const VARIABLES: &str = "'binlog_alter_two_phase', 'binlog_format', 'binlog_row_image', 'binlog_row_value_options', \
+    'binlog_transaction_compression', 'gtid_mode', 'log_bin', 'log_bin_compress', 'log_slave_updates', 'log_replica_updates', \
+    'lower_case_table_names', 'read_only', 'server_id', 'server_uuid', 'system_time_zone', 'time_zone', 'version'";
+
+pub(super) struct Server {
+    address: Address,
+    /// `None`: it is opened when it is needed.
+    connection: Option<Connection>,
+    variables: HashMap<String, String>,
+}
+
+/// For messages.
+pub(super) fn place(address: &Address) -> String {
+    address.hosts.iter().map(|(host, port)| format!("{host}:{port}")).collect()
+}
+
+/// A text as a constant.
+pub(super) fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+impl Server {
+    pub(super) fn open(address: &Address) -> OperatorResult<Self> {
+        let mut server = Self { address: address.clone(), connection: None, variables: HashMap::new() };
+        let query = format!("SHOW GLOBAL VARIABLES WHERE Variable_name IN ({VARIABLES})");
+        server.variables =
+            server.rows("cannot connect", &query)?.into_iter().map(|[name, value]| (name, value)).collect();
+        Ok(server)
+    }
+
+    /// One of [`VARIABLES`]; empty if the server does not have it.
+    pub(super) fn variable(&self, name: &str) -> &str {
+        self.variables.get(name).map_or("", String::as_str)
+    }
+
+    pub(super) fn is_mariadb(&self) -> bool {
+        self.variable("version").contains("MariaDB")
+    }
+
+    /// What tells it from others.
+    pub(super) fn identity(&self) -> &str {
+        self.variable(if self.is_mariadb() { "server_id" } else { "server_uuid" })
+    }
+
+    pub(super) fn fatal(&self, message: impl std::fmt::Display) -> OperatorError {
+        OperatorError::fatal(format!("MySQL at {}: {message}", place(&self.address)))
+    }
+
+    pub(super) fn failed(&self, what: &str, mut failure: Failure) -> OperatorError {
+        if ["denied", "privilege"].iter().any(|word| failure.message.contains(word))
+            && !failure.message.contains("using password")
+        {
+            failure.message += &format!(
+                ". Run GRANT SELECT, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO {}",
+                self.address.user
+            );
+        }
+        failure.during(format_args!("MySQL at {}: {what}", place(&self.address)))
+    }
+
+    /// Closes the connection, which has nothing to do for long and might be dropped on the way meanwhile.
+    pub(super) fn rest(&mut self) {
+        self.connection = None;
+    }
+
+    fn connection(&mut self) -> Result<&mut Connection, Failure> {
+        match &mut self.connection {
+            Some(connection) => Ok(connection),
+            none => {
+                let mut connection = Connection::open(&self.address, Role::Any)?;
+                connection.run(b"SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ", &mut |_| true)?;
+                connection
+                    .run(b"SET autocommit = 1, sql_select_limit = 18446744073709551615", &mut |_| true)?;
+                Ok(none.insert(connection))
+            }
+        }
+    }
+
+    fn try_rows<const N: usize>(&mut self, query: &str) -> Result<Vec<[String; N]>, Failure> {
+        let mut rows = Vec::new();
+        self.connection()?.run(query.as_bytes(), &mut |mut row| {
+            rows.push(std::array::from_fn(|_| match row.next() {
+                Some(Some(Value::Text(text))) => String::from_utf8_lossy(text).into_owned(),
+                _ => String::new(),
+            }));
+            true
+        })?;
+        Ok(rows)
+    }
+
+    /// The first columns of a query's rows; NULL is empty. `what` is said if it fails.
+    pub(super) fn rows<const N: usize>(
+        &mut self,
+        what: &str,
+        query: &str,
+    ) -> OperatorResult<Vec<[String; N]>> {
+        self.try_rows(query).map_err(|failure| self.failed(what, failure))
+    }
+
+    pub(super) fn row<const N: usize>(&mut self, what: &str, query: &str) -> OperatorResult<[String; N]> {
+        self.rows(what, query)?
+            .into_iter()
+            .next()
+            .ok_or_else(|| self.fatal(format!("{what}: there is no answer")))
+    }
+
+    pub(super) fn run(&mut self, what: &str, statement: &str) -> OperatorResult<()> {
+        self.rows::<0>(what, statement).map(drop)
+    }
+
+    /// Appends the rows of a query of the reading's to `texts`, and calls `each` behind each. If that says no, the server is of no more use.
+    pub(super) fn select(
+        &mut self,
+        (reading, query): (&Reading, &str),
+        texts: &mut Texts,
+        mut each: impl FnMut(&mut Texts) -> bool,
+    ) -> OperatorResult<()> {
+        let mut take = |connection: &mut Connection| {
+            connection.run(query.as_bytes(), &mut |row| {
+                for (value, source) in row.zip(&reading.sources) {
+                    let begin = texts.bytes.len();
+                    if let Some(Value::Text(text)) = value {
+                        source.append(text, &mut texts.bytes);
+                    }
+                    texts.values.push(value.map(|_| begin..texts.bytes.len()));
+                }
+                each(texts)
+            })
+        };
+        let done = self.connection().and_then(&mut take);
+        done.map_err(|failure| self.failed(&format!("cannot read table {}", reading.name), failure))
+    }
+
+    /// Where the log ends, and the databases that alone are in it, and that are not.
+    pub(super) fn status(&mut self) -> OperatorResult<(Offset, String, String)> {
+        let mut version =
+            self.variable("version").split('.').map(|number| number.parse::<u32>().unwrap_or_default());
+        let is_renamed = !self.is_mariadb() && (version.next(), version.next()) >= (Some(8), Some(2));
+        let query = if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
+        let [file, bytes, only, without] = self.row("cannot ask where the log ends", query)?;
+        Ok((Offset { file, bytes: self.number(&bytes)? }, only, without))
+    }
+
+    /// All that a query has seen is before this.
+    pub(super) fn end(&mut self) -> OperatorResult<Offset> {
+        Ok(self.status()?.0)
+    }
+
+    fn number(&self, text: &str) -> OperatorResult<u64> {
+        text.parse().map_err(|_| self.fatal(format!("it says '{text}' where a number is expected")))
+    }
+
+    /// Whether queries see all transactions before `at`, behind which so many were read. A transaction is in the log a moment before it is seen.
+    pub(super) fn shows_all_before(&mut self, at: &Offset, later: u64) -> OperatorResult<bool> {
+        let what = "cannot ask what is committed";
+        if self.is_mariadb() {
+            let rows = self.rows(what, "SHOW STATUS LIKE 'binlog\\_snapshot\\_%'")?;
+            let [[_, file], [_, bytes]] = &rows[..] else {
+                return Err(self.fatal(format!("{what}: there is no answer")));
+            };
+            return Ok(Offset { file: file.clone(), bytes: self.number(bytes)? }.reaches(at));
+        }
+        // They are committed in the order of the log, so those that are on their way are its last ones.
+        let on_the_way = if self.variable("gtid_mode").starts_with("ON") {
+            let [owned] = self.row(what, "SELECT @@global.gtid_owned")?;
+            owned.matches('#').count() as u64
+        } else {
+            let [_, count] =
+                self.row(what, "SHOW GLOBAL STATUS LIKE 'Ongoing\\_anonymous\\_transaction\\_count'")?;
+            self.number(&count)?
+        };
+        Ok(on_the_way <= later)
+    }
+
+    /// The layout that a table has now; `None`: there is no such table.
+    pub(super) fn layout_now(&mut self, name: &Name) -> OperatorResult<Option<Layout>> {
+        // The query waits for an ALTER TABLE that is in the log and not done yet.
+        let shown = self.try_rows::<0>(&format!("SELECT 1 FROM {} LIMIT 0", name.quoted()));
+        let text = match shown.and_then(|_| self.try_rows(&format!("SHOW CREATE TABLE {}", name.quoted()))) {
+            Ok(rows) => rows.into_iter().next().map(|[_, text]| text).unwrap_or_default(),
+            Err(failure) if failure.is(NO_TABLE) => return Ok(None),
+            Err(failure) => return Err(self.failed(&format!("cannot look at table {name}"), failure)),
+        };
+        let tokens = tokens(&text, true, usize::MAX);
+        let mut words = Words(&tokens);
+        while { words }.enclosed().is_none() && words.skip() {}
+        let layout = Layout::created(words, || self.charset_of_database(&name.database))?;
+        layout
+            .map(Some)
+            .ok_or_else(|| self.fatal(format!("the definition of table {name} is not understood")))
+    }
+
+    /// The primary key of a table, or else another whose columns are NOT NULL; empty: it has none.
+    pub(super) fn key(&mut self, name: &Name) -> OperatorResult<Vec<KeyColumn>> {
+        let what = format!("cannot look at table {name}");
+        let parts: Vec<[String; 11]> = self.rows(&what, &format!("SHOW INDEX FROM {}", name.quoted()))?;
+        let columns: Vec<[String; 3]> =
+            self.rows(&what, &format!("SHOW FULL COLUMNS FROM {}", name.quoted()))?;
+        let column = |[_, is_shared, _, _, name, _, _, _, _, is_nullable, kind]: &[String; 11]| {
+            let [_, _, collation] = columns.iter().find(|[column, ..]| column == name)?;
+            let collation = Some(collation.clone()).filter(|collation| !collation.is_empty());
+            (is_shared == "0" && is_nullable.is_empty() && kind == "BTREE")
+                .then(|| KeyColumn { name: name.clone(), collation })
+        };
+        // The primary key comes first.
+        let mut keys = parts.chunk_by(|one, other| one[2] == other[2]);
+        Ok(keys.find_map(|key| key.iter().map(column).collect()).unwrap_or_default())
+    }
+}
+
+impl Catalog for Server {
+    fn layout(&mut self, name: &Name) -> OperatorResult<Option<(Layout, Offset)>> {
+        loop {
+            let (before, end) = (self.layout_now(name)?, self.end()?);
+            if self.layout_now(name)? == before {
+                return Ok(before.map(|layout| (layout, end)));
+            }
+        }
+    }
+
+    fn charset_of_database(&mut self, database: &str) -> OperatorResult<String> {
+        let query = format!(
+            "SELECT COALESCE(MAX(DEFAULT_CHARACTER_SET_NAME), @@character_set_server) FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = {}",
+            literal(database)
+        );
+        self.row("cannot ask for a character set", &query).map(|[charset]| charset)
+    }
+
+    fn charset_of_collation(&mut self, number: u16) -> OperatorResult<String> {
+        let query = format!(
+            "SELECT COALESCE(MAX(CHARACTER_SET_NAME), 'utf8mb4') FROM information_schema.COLLATIONS WHERE ID = {number}"
+        );
+        self.row("cannot ask for a character set", &query).map(|[charset]| charset)
+    }
+
+    fn folds_names(&self) -> bool {
+        self.variable("lower_case_table_names") == "1"
+    }
+}
+
+impl Compare for Server {
+    fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>> {
+        let longest = keys.iter().map(String::len).max().unwrap_or_default() + last.len() + 10;
+        let mut answers = Vec::with_capacity(keys.len());
+        for keys in keys.chunks(MAX_QUERY_BYTES.div_ceil(longest)) {
+            let comparisons: Vec<String> = keys.iter().map(|key| format!("({key}) <= ({last})")).collect();
+            let [digits] =
+                self.row("cannot compare keys", &format!("SELECT CONCAT({}) AS c", comparisons.join(", ")))?;
+            if digits.len() != keys.len() {
+                return Err(self.fatal(format!("it does not say which keys come before ({last})")));
+            }
+            answers.extend(digits.bytes().map(|digit| digit == b'1'));
+        }
+        Ok(answers)
+    }
+}

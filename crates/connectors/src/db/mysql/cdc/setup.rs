@@ -1,0 +1,260 @@
+//! What has to be there before anything is read, and what to do about what is missing; where reading begins, and whether it can go on.
+
+use std::sync::Arc;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::zone::Zone;
+
+use super::layout::Kind;
+use super::place::{Gtids, Offset};
+use super::progress::{Assumed, Name, Place, Progress, Read, Table, Tables};
+use super::reading::Reading;
+use super::server::{Server, literal};
+use super::statements::Catalog;
+use super::{Settings, Start};
+
+/// How often it is tried to find a moment at which no table changes its columns.
+const MOST_TRIES: u32 = 100;
+
+/// What the server's variables have to be, if it has them.
+const NEEDED: [(&str, &str); 7] = [
+    ("log_bin", "ON"),
+    ("binlog_format", "ROW"),
+    ("binlog_row_image", "FULL"),
+    ("binlog_row_value_options", ""),
+    ("binlog_transaction_compression", "OFF"),
+    ("log_bin_compress", "OFF"),
+    ("binlog_alter_two_phase", "OFF"),
+];
+
+/// For so many seconds a replica that was promoted may still lack what was read from its primary.
+const CATCH_UP_SECONDS: u32 = 5;
+
+/// Refuses a server whose log does not have all changes as whole rows.
+pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
+    let is_wrong = |(name, value): &&(&str, &str)| !["", value].contains(&server.variable(name));
+    let advice = |(name, value): &(&str, &str)| match *name {
+        "log_bin" => "start it with --log-bin".to_owned(),
+        _ => format!("run SET GLOBAL {name} = '{value}' (it is {})", server.variable(name)),
+    };
+    let advice: Vec<String> = NEEDED.iter().filter(is_wrong).map(advice).collect();
+    if advice.is_empty() {
+        return Ok(());
+    }
+    Err(server.fatal(format!(
+        "its log cannot be read as it is set: {}. Put the same into its configuration; sessions that are open keep their settings",
+        advice.join("; ")
+    )))
+}
+
+impl Settings {
+    /// The progress of a job that has read nothing.
+    pub(super) fn begin(&self, server: &mut Server) -> OperatorResult<Progress> {
+        let (mut tables, mut at) = (self.tables(server)?, Place::default());
+        // Tables that are the same before and after a place was taken are so at that place.
+        let (mut is_settled, mut tries) = (self.start == Start::Snapshot, 0);
+        while !is_settled {
+            if tries == MOST_TRIES {
+                return Err(OperatorError::recoverable(format!(
+                    "the tables {} change their columns all the time",
+                    self.names
+                )));
+            }
+            at = end(server)?;
+            let before = std::mem::replace(&mut tables, self.tables(server)?);
+            (is_settled, tries) = (before == tables, tries + 1);
+        }
+        if tables.is_empty() {
+            return Err(server.fatal(format!(
+                "there is no table {} that user {} may read",
+                self.names, self.address.user
+            )));
+        }
+        let earlier = match &self.start {
+            Start::Initial | Start::Snapshot | Start::Latest => None,
+            Start::At(place) => Some(place.clone()),
+            Start::Earliest(not_before) => {
+                let [file] = server.row("cannot ask where the log begins", "SHOW BINARY LOGS")?;
+                Some(Place { offset: Offset { file, bytes: 4 }, not_before: *not_before, ..Place::default() })
+            }
+        };
+        for table in &mut tables {
+            table.assumed = earlier.as_ref().map(|_| Assumed { at: at.offset.clone(), is_used: false });
+            table.read = if matches!(self.start, Start::Initial | Start::Snapshot) {
+                Read::Nothing
+            } else {
+                Read::All
+            };
+        }
+        let zone = self.look_at(&tables, server)?;
+        let tables = Arc::new(Tables { read: tables, others: Vec::new() });
+        Ok(Progress {
+            server: server.identity().to_owned(),
+            names: self.names.clone(),
+            zone,
+            at: earlier.unwrap_or(at),
+            within: 0,
+            tables,
+        })
+    }
+
+    fn names(&self, server: &mut Server) -> OperatorResult<Vec<Name>> {
+        let query = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
+        let mut rows = server.rows("cannot look for tables", query)?;
+        rows.retain(|[database, table, _]| self.interest.pattern.has(database, table));
+        if let Some([database, table, kind]) = rows.iter().find(|[.., kind]| kind != "BASE TABLE") {
+            return Err(server
+                .fatal(format!("{database}.{table} is {kind}: only the log of plain tables can be read")));
+        }
+        Ok(rows.into_iter().map(|[database, table, _]| Name { database, table }).collect())
+    }
+
+    fn tables(&self, server: &mut Server) -> OperatorResult<Vec<Table>> {
+        let mut tables = Vec::new();
+        for name in self.names(server)? {
+            let layout = server.layout_now(&name)?.map(Arc::new);
+            tables.extend(layout.map(|layout| Table { name, layout, assumed: None, read: Read::Nothing }));
+        }
+        Ok(tables)
+    }
+
+    /// Says what will be missing or wrong of these tables, and gives the server's time zone.
+    fn look_at(&self, tables: &[Table], server: &mut Server) -> OperatorResult<String> {
+        let mut needs_zone = false;
+        for table in tables {
+            let columns = &self.interest.wanted.columns;
+            let reading = Reading::new(table, columns, &self.interest.key, Zone::UTC)?;
+            needs_zone |= reading.sources.iter().zip(columns).any(|(source, column)| {
+                let is_instant = matches!(column.data_type.kind, TypeKind::TimestampLtz(_));
+                source.kind == if is_instant { Kind::DateTime } else { Kind::Timestamp }
+            });
+        }
+        if self.start != Start::Snapshot {
+            check_logged(tables, server)?;
+        }
+        let zone = server.variable("time_zone").to_owned();
+        if zone.parse::<Zone>().is_ok() {
+            return Ok(zone);
+        }
+        let query = "SELECT TIMESTAMPDIFF(MINUTE, NOW(), CONVERT_TZ(NOW(), '+00:00', @@global.time_zone))";
+        let [minutes] = server.row("cannot ask for the time zone", query)?;
+        let minutes: i32 =
+            minutes.parse().map_err(|_| server.fatal(format!("its time zone {zone} is not known")))?;
+        let zone = format!(
+            "{}{:02}:{:02}",
+            if minutes < 0 { '-' } else { '+' },
+            minutes.abs() / 60,
+            minutes.abs() % 60
+        );
+        if needs_zone && self.zone.is_none() && server.variable("system_time_zone") != "UTC" {
+            notice::warn(format_args!(
+                "times of {} are read as at {zone}, where the server's clock is now, in summer as in winter: 'server-time-zone' names its zone",
+                self.names
+            ));
+        }
+        Ok(zone)
+    }
+
+    /// Looks whether this server has what comes behind the progress, and fits its tables to the pattern.
+    pub(super) fn go_on(&self, progress: &mut Progress, server: &mut Server) -> OperatorResult<()> {
+        let is_other = progress.server != server.identity();
+        if self.start != Start::Snapshot {
+            check_place(&progress.at, is_other, server)?;
+        }
+        let tables = &mut Arc::make_mut(&mut progress.tables).read;
+        if is_other {
+            server.identity().clone_into(&mut progress.server);
+            for assumed in tables.iter_mut().filter_map(|table| table.assumed.as_mut()) {
+                assumed.at = server.end()?;
+            }
+        }
+        if progress.names != self.names && progress.within > 0 {
+            return Err(server.fatal(format!(
+                "the checkpoint is in the middle of a transaction, and goes on only with the tables {}: restore another one",
+                progress.names
+            )));
+        }
+        progress.names.clone_from(&self.names);
+        tables.retain(|table| self.interest.pattern.has(&table.name.database, &table.name.table));
+        if let Some(table) = tables.iter().find(|table| table.read == Read::Some) {
+            return Err(server.fatal(format!(
+                "table {} was read in part, and has no key by which to read on. Start the job anew; with a PRIMARY KEY this does not happen",
+                table.name
+            )));
+        }
+        if self.adds_tables && self.start == Start::Initial {
+            for name in self.names(server)? {
+                if tables.iter().all(|table| table.name != name)
+                    && let Some((layout, at)) = server.layout(&name)?
+                {
+                    let assumed = Some(Assumed { at, is_used: false });
+                    tables.push(Table { name, layout: Arc::new(layout), assumed, read: Read::Nothing });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Where the log ends. If there are GTIDs they count, and the offset is at them or behind them.
+fn end(server: &mut Server) -> OperatorResult<Place> {
+    let what = "cannot ask where the log ends";
+    let gtids = if server.is_mariadb() {
+        Gtids::of_mariadb(&server.row::<1>(what, "SELECT @@global.gtid_binlog_pos")?[0])
+    } else if server.variable("gtid_mode") == "ON" {
+        Gtids::of_mysql(&server.row::<1>(what, "SELECT @@global.gtid_executed")?[0])
+    } else {
+        None
+    };
+    Ok(Place { offset: server.end()?, gtids, ..Place::default() })
+}
+
+/// Looks for changes of the tables that will not be in the log.
+fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
+    let (_, only, without) = server.status()?;
+    for Table { name, .. } in tables {
+        let has = |list: &str| list.split(',').any(|database| database == name.database);
+        if if only.is_empty() { has(&without) } else { !has(&only) } {
+            return Err(server.fatal(format!(
+                "table {name} is not in its log: change --binlog-do-db or --binlog-ignore-db"
+            )));
+        }
+    }
+    let lacks_replicated =
+        ["log_slave_updates", "log_replica_updates"].iter().any(|name| server.variable(name) == "OFF");
+    if lacks_replicated && server.variable("read_only") != "OFF" {
+        return Err(server.fatal("it is read-only, and what it gets as a replica is not in its log: start it with --log-slave-updates"));
+    }
+    let query = "SELECT CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME FROM information_schema.REFERENTIAL_CONSTRAINTS \
+                 WHERE DELETE_RULE IN ('CASCADE', 'SET NULL') OR UPDATE_RULE IN ('CASCADE', 'SET NULL')";
+    for [database, table, key] in server.rows("cannot look for foreign keys", query)? {
+        let name = Name { database, table };
+        if tables.iter().any(|table| table.name == name) {
+            notice::warn(format_args!(
+                "what foreign key {key} deletes or changes in table {name} by itself is not in the log, and as in Flink it is not told"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn check_place(at: &Place, is_other: bool, server: &mut Server) -> OperatorResult<()> {
+    match &at.gtids {
+        None if is_other => Err(server.fatal(format!(
+            "it is another server than the one whose log was read up to {}. Only with gtid_mode = ON can a job go on with a replica: start it anew",
+            at.offset
+        ))),
+        Some(gtids @ Gtids::MySql(_)) if !server.is_mariadb() => {
+            let query = format!("SELECT WAIT_FOR_EXECUTED_GTID_SET({}, {CATCH_UP_SECONDS})", literal(&gtids.to_string()));
+            match server.row("cannot look for what was read", &query)? {
+                [late] if late == "0" => Ok(()),
+                _ => Err(server.fatal(format!("it lacks transactions that were read already, of {gtids}. Start the job anew"))),
+            }
+        }
+        // MariaDB says itself if it lacks them.
+        Some(Gtids::MariaDb(_)) if server.is_mariadb() => Ok(()),
+        Some(gtids) => Err(server.fatal(format!("the GTIDs {gtids} are of another kind of server"))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,195 @@
+//! Where a server is, who asks, and how: what a JDBC URL says, by the names that the Java drivers of MySQL and MariaDB have.
+
+use std::time::Duration;
+
+use crate::db::JdbcUrl;
+use crate::tls::{Mode, Trust};
+
+/// How long to wait for a server that does not answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Tuning of the Java drivers, and what they do in any case here.
+const NEEDLESS: &[&str] = &[
+    "allowMultiQueries",
+    "alwaysSendSetIsolation",
+    "autoReconnect",
+    "cachePrepStmts",
+    "cacheResultSetMetadata",
+    "cacheServerConfiguration",
+    "characterEncoding",
+    "characterSetResults",
+    "defaultFetchSize",
+    "elideSetAutoCommits",
+    "logger",
+    "maintainTimeStats",
+    "maxReconnects",
+    "netTimeoutForStreamingResults",
+    "nullCatalogMeansCurrent",
+    "prepStmtCacheSize",
+    "prepStmtCacheSqlLimit",
+    "rewriteBatchedStatements",
+    "useCursorFetch",
+    "useInformationSchema",
+    "useLegacyDatetimeCode",
+    "useLocalSessionState",
+    "useServerPrepStmts",
+    "useUnicode",
+];
+
+/// What changes nothing here, though somebody may count on it.
+const WITHOUT_EFFECT: &[&str] = &[
+    "connectionCollation",
+    "connectionTimeZone",
+    "failOverReadOnly",
+    "forceConnectionTimeZoneToSession",
+    "jdbcCompliantTruncation",
+    "preserveInstants",
+    "serverTimezone",
+    "tcpKeepAlive",
+    "tinyInt1isBit",
+    "useCompression",
+];
+
+/// A database.
+#[derive(Debug, Clone)]
+pub(crate) struct Address {
+    /// Tried in their order.
+    pub(crate) hosts: Vec<(String, u16)>,
+    pub(crate) user: String,
+    pub(crate) password: Option<String>,
+    pub(crate) database: String,
+    pub(crate) trust: Trust,
+    pub(crate) connect_timeout: Duration,
+    /// How long a statement may be without an answer; `None`: as long as it takes.
+    pub(crate) answer_timeout: Option<Duration>,
+    /// Whether a password may be encrypted with a key that the server has sent without TLS.
+    pub(crate) takes_key: bool,
+    /// Whether `0000-00-00` is NULL.
+    pub(crate) zero_is_null: bool,
+    /// Settings of the session, as in `SET`.
+    pub(crate) settings: Vec<String>,
+    /// Parameters of the URL that change nothing.
+    pub(crate) ignored: Vec<String>,
+}
+
+impl Address {
+    /// From what follows `jdbc:mysql:` or `jdbc:mariadb:`.
+    ///
+    /// # Errors
+    /// What is expected instead.
+    pub(crate) fn of_url(rest: &str) -> Result<Self, String> {
+        let form = "jdbc:mysql://HOST:PORT/DATABASE";
+        if !rest.starts_with("//") {
+            return Err(format!("{form}: other forms are not supported"));
+        }
+        let url = JdbcUrl::parse(rest, 3306)?;
+        let mut address = Self {
+            hosts: url.hosts,
+            // As the server's own client does.
+            user: url.user.or_else(|| std::env::var("USER").ok()).unwrap_or_default(),
+            password: url.password,
+            database: url.database,
+            trust: Trust::default(),
+            connect_timeout: CONNECT_TIMEOUT,
+            answer_timeout: None,
+            takes_key: false,
+            zero_is_null: false,
+            settings: Vec::new(),
+            ignored: Vec::new(),
+        };
+        let mut mode = None;
+        // The names from before there was `sslMode`.
+        let (mut uses, mut requires, mut verifies) = (true, false, false);
+        for (name, value) in url.parameters {
+            let is_true = value.eq_ignore_ascii_case("true");
+            match name.as_str() {
+                "sslMode" => mode = Some(mode_of(&value)?),
+                "useSSL" | "useSsl" => uses = is_true,
+                "requireSSL" => requires = is_true,
+                "verifyServerCertificate" => verifies = is_true,
+                "serverSslCert" | "trustCertificateKeyStoreUrl" => {
+                    address.trust.trusted = Some(value.trim_start_matches("file:").into());
+                }
+                "trustCertificateKeyStoreType" if value.eq_ignore_ascii_case("PEM") => {}
+                "trustCertificateKeyStoreType" => {
+                    return Err(format!(
+                        "with {name}=PEM instead of {value}, which `keytool -exportcert -rfc` makes"
+                    ));
+                }
+                "allowPublicKeyRetrieval" => address.takes_key = is_true,
+                "zeroDateTimeBehavior" => match value.to_ascii_uppercase().replace('_', "").as_str() {
+                    "CONVERTTONULL" => address.zero_is_null = true,
+                    "EXCEPTION" => {}
+                    _ => return Err(format!("with {name}=CONVERT_TO_NULL or EXCEPTION instead of {value}")),
+                },
+                "sessionVariables" => address.settings.push(value),
+                "connectTimeout" | "socketTimeout" => {
+                    let millis =
+                        value.parse().map_err(|_| format!("with a number of milliseconds as {name}"))?;
+                    let timeout = Duration::from_millis(millis);
+                    match (millis, name.as_str()) {
+                        // No limit.
+                        (0, _) => {}
+                        (_, "socketTimeout") => address.answer_timeout = Some(timeout),
+                        _ => address.connect_timeout = timeout,
+                    }
+                }
+                _ if NEEDLESS.contains(&name.as_str()) => {}
+                _ if WITHOUT_EFFECT.contains(&name.as_str()) => address.ignored.push(name),
+                _ => return Err(format!("{form}: the parameter '{name}' is not supported")),
+            }
+        }
+        address.trust.mode = mode.unwrap_or(match (uses, verifies, requires) {
+            (false, ..) => Mode::Disable,
+            (true, true, _) => Mode::VerifyCa,
+            (true, false, true) => Mode::Require,
+            (true, false, false) => Mode::Prefer,
+        });
+        Ok(address)
+    }
+}
+
+/// By the names of both drivers.
+fn mode_of(name: &str) -> Result<Mode, String> {
+    match name.to_ascii_uppercase().replace('-', "_").as_str() {
+        "DISABLED" | "DISABLE" => Ok(Mode::Disable),
+        "PREFERRED" => Ok(Mode::Prefer),
+        "REQUIRED" | "TRUST" => Ok(Mode::Require),
+        "VERIFY_CA" => Ok(Mode::VerifyCa),
+        "VERIFY_IDENTITY" | "VERIFY_FULL" => Ok(Mode::VerifyFull),
+        _ => Err(format!(
+            "with sslMode DISABLED, PREFERRED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY instead of '{name}'"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_are_those_of_the_java_drivers() {
+        let mode = |parameters: &str| {
+            Address::of_url(&format!("//h/d?{parameters}")).map(|address| address.trust.mode)
+        };
+        assert_eq!(mode("serverTimezone=UTC&useUnicode=true"), Ok(Mode::Prefer));
+        assert_eq!(mode("useSSL=false"), Ok(Mode::Disable));
+        assert_eq!(mode("useSSL=true&requireSSL=true"), Ok(Mode::Require));
+        assert_eq!(mode("verifyServerCertificate=true"), Ok(Mode::VerifyCa));
+        assert_eq!(mode("useSSL=false&sslMode=VERIFY_IDENTITY"), Ok(Mode::VerifyFull));
+        assert_eq!(mode("sslMode=verify-ca"), Ok(Mode::VerifyCa));
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_url_is_said() {
+        for (url, said) in [
+            ("loadbalance://a,b/d", "jdbc:mysql://HOST:PORT/DATABASE"),
+            ("//h/d?sslMode=maybe", "VERIFY_IDENTITY"),
+            ("//h/d?propertiesTransform=x", "'propertiesTransform' is not supported"),
+            ("//h/d?zeroDateTimeBehavior=round", "CONVERT_TO_NULL"),
+        ] {
+            let error = Address::of_url(url).map(drop).expect_err(url);
+            assert!(error.contains(said), "{error}");
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! From the log's messages to rows. Does no I/O.
+//!
+//! Invariant: the rows collected are exactly the changes between the progress that was taken last and the progress now.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_types::row_kind::{DELETE, INSERT, UPDATE_AFTER, UPDATE_BEFORE};
+
+use super::known::{Interest, Mode, Relations, row_text, texts_of, wanted_cells};
+use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
+use super::progress::{Progress, Table};
+use crate::db::cdc::Rows;
+
+/// Milliseconds from 1970 to 2000, from which PostgreSQL counts.
+const EPOCH_MS: i64 = 946_684_800_000;
+
+pub(super) struct Changes {
+    interest: Interest,
+    pub(super) rows: Rows,
+    pub(super) progress: Progress,
+    relations: Relations,
+    transaction: Option<Transaction>,
+    /// The log has told of another table with the name of one that is read.
+    pub(super) has_stranger: bool,
+}
+
+/// Gives the values that are wanted of the row with this key (that of the [`Interest`]), as the table has it now; `None`: it has none.
+pub(super) type Fetch<'a> = dyn FnMut(&Table, &[&[u8]]) -> OperatorResult<Option<Vec<Option<String>>>> + 'a;
+
+struct Transaction {
+    commit: Lsn,
+    /// Milliseconds since the epoch.
+    time: i64,
+    /// How many changes came.
+    changes: u64,
+    /// How many of them were told before.
+    told: u64,
+}
+
+impl Changes {
+    pub(super) fn new(interest: Interest, progress: Progress) -> Self {
+        let rows = Rows::new(interest.wanted.clone());
+        Self { interest, rows, progress, relations: Relations::new(), transaction: None, has_stranger: false }
+    }
+
+    /// Takes a message of the log.
+    pub(super) fn take(&mut self, message: &[u8], fetch: &mut Fetch<'_>) -> OperatorResult<()> {
+        let malformed = |reason| OperatorError::fatal(format!("PostgreSQL's log: {reason}"));
+        match pgoutput::decode(message).map_err(malformed)? {
+            Message::Begin { commit, time, .. } => {
+                let told = self.progress.within.filter(|(within, _)| *within == commit);
+                let told = told.map_or(0, |(_, changes)| changes);
+                let time = time / 1000 + EPOCH_MS;
+                self.transaction = Some(Transaction { commit, time, changes: 0, told });
+            }
+            Message::Commit { end } => {
+                self.transaction = None;
+                self.progress.pass(end);
+            }
+            Message::Relation(relation) => {
+                let tables = &self.progress.tables;
+                self.has_stranger |= self.interest.describe(&mut self.relations, &relation, tables)?;
+            }
+            Message::Insert { relation, new } => self.change(relation, None, Some(new), fetch)?,
+            Message::Update { relation, old, new } => self.change(relation, old, Some(new), fetch)?,
+            Message::Delete { relation, old } => self.change(relation, Some(old), None, fetch)?,
+            Message::Truncate { relations } => {
+                for known in relations.iter().filter_map(|relation| self.relations.get(relation)?.as_ref()) {
+                    let Table { schema, name, .. } = &self.progress.tables[known.table];
+                    notice::warn(format_args!(
+                        "table {schema}.{name} was truncated: as in Flink, its rows are not taken back. DELETE takes them back"
+                    ));
+                }
+            }
+            Message::Other => {}
+        }
+        Ok(())
+    }
+
+    fn change(
+        &mut self,
+        relation: u32,
+        old: Option<Tuple<'_>>,
+        new: Option<Tuple<'_>>,
+        fetch: &mut Fetch<'_>,
+    ) -> OperatorResult<()> {
+        let Some(transaction) = &mut self.transaction else {
+            return Err(OperatorError::fatal("PostgreSQL's log has a change outside of a transaction"));
+        };
+        transaction.changes += 1;
+        if transaction.changes <= transaction.told {
+            return Ok(());
+        }
+        self.progress.within = Some((transaction.commit, transaction.changes));
+        let Some(Some(known)) = self.relations.get(&relation) else { return Ok(()) };
+        // An update that gives a row another key is the end of one row, and the beginning of another.
+        let is_other = |columns: &[usize]| match (old, new) {
+            (Some(old), Some(new)) => texts_of(old, columns) != texts_of(new, columns),
+            _ => false,
+        };
+        let is_moved = is_other(&known.identity) || is_other(&known.key);
+        let (before, after) = match (self.interest.mode, old.is_some() && new.is_some() && !is_moved) {
+            (Mode::Upsert, _) => (DELETE, UPDATE_AFTER),
+            (Mode::All, true) => (UPDATE_BEFORE, UPDATE_AFTER),
+            (Mode::All, false) => (DELETE, INSERT),
+        };
+        let table = &self.progress.tables[known.table];
+        // Whoever keeps rows has this one by its old key, perhaps elsewhere, or not at all. What it has now is right, once the rest of the log has come.
+        let is_asked = (is_moved || self.interest.lacks_rows) && self.interest.wanted.marks_unchanged;
+        let lacks = |new: &Tuple<'_>| {
+            let mut lacks = false;
+            let look = wanted_cells(known, *new, old, |_, cell| {
+                lacks |= cell == Cell::Unchanged;
+                Ok(())
+            });
+            look.is_ok() && lacks
+        };
+        let now = match new.filter(|new| is_asked && lacks(new)) {
+            Some(new) => fetch(table, &texts_of(new, &known.identity))?,
+            None => None,
+        };
+        let (rows, time) = (&mut self.rows, transaction.time);
+        let mut tell = |kind, tuple, whole| -> OperatorResult<()> {
+            let pushed = wanted_cells(known, tuple, whole, |column, cell| match cell {
+                Cell::Unchanged if is_asked => {
+                    // Later changes may be in what the table has now.
+                    if !is_moved {
+                        rows.mark_unchanged(column, true);
+                    }
+                    match now.as_ref().and_then(|row| row.get(column)?.as_ref()) {
+                        Some(text) => rows.push(column, Cell::Text(text.as_bytes())),
+                        None => rows.push_unknown(column),
+                    }
+                }
+                cell => rows.push(column, cell),
+            });
+            pushed.map_err(|e| {
+                OperatorError::fatal(format!("{}: {e}", row_text(table, &texts_of(tuple, &known.key))))
+            })?;
+            rows.end(kind, time, (&table.schema, &table.name));
+            Ok(())
+        };
+        let is_told = |_: &Tuple<'_>| self.interest.mode == Mode::All || new.is_none() || is_moved;
+        if let Some(old) = old.filter(is_told) {
+            tell(before, old, None)?;
+        }
+        new.map_or(Ok(()), |new| tell(after, new, old))
+    }
+
+    /// The server has nothing more to tell of the log before this place.
+    pub(super) fn pass(&mut self, place: Lsn) {
+        if self.transaction.is_none() {
+            self.progress.pass(place);
+        }
+    }
+
+    /// The rows collected; `None`: there are none.
+    pub(super) fn finish(&mut self) -> OperatorResult<Option<RecordBatch>> {
+        if self.rows.len() == 0 { Ok(None) } else { self.rows.finish().map(Some) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::AsArray;
+    use arrow::datatypes::Int8Type;
+    use streamkeeper_types::schema::{DataType, Field};
+
+    use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, tuple, update};
+    use super::*;
+    use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
+    use crate::db::cdc::Wanted;
+
+    fn changes(mode: Mode, progress: Progress) -> Changes {
+        let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
+        let table = TableDescriptor { columns, ..TableDescriptor::default() };
+        let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
+        let wanted = Wanted::new(&table, &request, Some("shop"), true).expect("both are there");
+        Changes::new(
+            Interest { mode, wanted: Arc::new(wanted), key: vec!["id".into()], lacks_rows: false },
+            progress,
+        )
+    }
+
+    fn tables() -> Progress {
+        Progress { tables: vec![Table::new("public".into(), "t".into(), true)], ..Progress::default() }
+    }
+
+    /// The table as it is now.
+    fn fetch(_: &Table, key: &[&[u8]]) -> OperatorResult<Option<Vec<Option<String>>>> {
+        let key = String::from_utf8_lossy(key[0]);
+        Ok(Some(vec![Some(key.to_string()), Some(format!("the value of {key}"))]))
+    }
+
+    fn take(changes: &mut Changes, messages: &[Vec<u8>]) -> Vec<String> {
+        messages.iter().for_each(|message| changes.take(message, &mut fetch).expect("it is fine"));
+        let Some(batch) = changes.finish().expect("rows") else { return Vec::new() };
+        let column = |at: usize| batch.column(at).as_string::<i32>();
+        let row = |(row, kind): (usize, &i8)| {
+            let value = |at: usize| column(at).iter().nth(row).flatten().unwrap_or("null");
+            format!("{}{} {}", ["+I", "-U", "+U", "-D"][*kind as usize], value(0), value(1))
+        };
+        batch.column(2).as_primitive::<Int8Type>().values().iter().enumerate().map(row).collect()
+    }
+
+    fn log(transaction: u32, at: Lsn, changes: &[Vec<u8>]) -> Vec<Vec<u8>> {
+        [&[relation(3, "t", b'f', &["v", "id"]), begin(at, transaction)], changes, &[commit(at + 5)]].concat()
+    }
+
+    #[test]
+    fn changes_have_their_kinds_and_the_columns_their_order() {
+        let (one, two) = ([Some("a"), Some("1")], [Some("b"), Some("1")]);
+        let messages =
+            log(9, 100, &[insert(3, &one), update(3, Some(&one), &two), delete(3, &two), insert(8, &one)]);
+        let progress = tables();
+        let mut all = changes(Mode::All, progress.clone());
+        assert_eq!(take(&mut all, &messages), ["+I1 a", "-U1 a", "+U1 b", "-D1 b"]);
+        assert_eq!((all.progress.next, all.progress.within), (105, None));
+        let mut upserts = changes(Mode::Upsert, progress);
+        assert_eq!(take(&mut upserts, &messages), ["+U1 a", "+U1 b", "-D1 b"]);
+        let moved = log(10, 200, &[update(3, Some(&one), &[Some("a"), Some("2")])]);
+        assert_eq!(take(&mut all, &moved), ["-D1 a", "+I2 a"]);
+        assert_eq!(take(&mut upserts, &moved), ["-D1 a", "+U2 a"]);
+    }
+
+    #[test]
+    fn a_transaction_of_which_a_part_was_told_goes_on_behind_it() {
+        let rows = ["1", "2", "3"].map(|id| insert(3, &[Some("a"), Some(id)]));
+        let messages = log(9, 100, &rows);
+        let progress = tables();
+        let mut before = changes(Mode::All, progress);
+        assert_eq!(take(&mut before, &messages[..4]), ["+I1 a", "+I2 a"]);
+        let stored = before.progress.clone();
+        assert_eq!(stored.within, Some((100, 2)));
+        let mut after = changes(Mode::All, stored);
+        assert_eq!(take(&mut after, &messages), ["+I3 a"]);
+        assert_eq!(take(&mut after, &log(10, 200, &rows)).len(), 3);
+    }
+
+    #[test]
+    fn large_values_that_stayed_are_those_of_the_old_row_or_marked() {
+        let mut changes = changes(Mode::Upsert, tables());
+        let old = [Some("large"), Some("1")];
+        let new = [Some("\u{1}"), Some("1")];
+        assert_eq!(take(&mut changes, &log(9, 100, &[update(3, Some(&old), &new)])), ["+U1 large"]);
+        let fails = |changes: &mut Changes, messages: &[Vec<u8>]| {
+            let failed = messages.iter().find_map(|message| changes.take(message, &mut fetch).err());
+            failed.expect("it is not there").to_string()
+        };
+        let said = fails(&mut changes, &log(10, 200, &[update(3, None, &new)]));
+        assert!(said.contains("public.t: column `v`"), "{said}");
+        let mut wanted = (*changes.interest.wanted).clone();
+        wanted.marks_unchanged = true;
+        let interest = Interest { wanted: Arc::new(wanted), ..changes.interest.clone() };
+        let mut marking = Changes::new(interest, tables());
+        let messages = log(10, 200, &[insert(3, &old), update(3, None, &new)]);
+        messages.iter().for_each(|message| marking.take(message, &mut fetch).expect("it is fine"));
+        let batch = marking.finish().expect("rows").expect("some");
+        let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("it is there").as_binary::<i32>();
+        assert_eq!(marks.iter().collect::<Vec<_>>(), [None, Some(&[2u8][..])]);
+        let key_only = [
+            &b"U"[..],
+            &3u32.to_be_bytes(),
+            b"K",
+            &tuple(&[None, Some("1")]),
+            b"N",
+            &tuple(&[Some("\u{1}"), Some("2")]),
+        ];
+        let messages = log(11, 300, &[key_only.concat()]);
+        messages.iter().for_each(|message| marking.take(message, &mut fetch).expect("it is fine"));
+        let batch = marking.finish().expect("rows").expect("some");
+        let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
+        assert_eq!(
+            values,
+            [None, Some("the value of 2")],
+            "the row with the old key is gone, and the table has the other one"
+        );
+    }
+
+    #[test]
+    fn large_values_that_stayed_are_asked_for_if_the_table_was_not_read() {
+        let mut changes = changes(Mode::Upsert, tables());
+        let mut wanted = (*changes.interest.wanted).clone();
+        wanted.marks_unchanged = true;
+        changes.interest = Interest { wanted: Arc::new(wanted), lacks_rows: true, ..changes.interest };
+        changes.rows = Rows::new(changes.interest.wanted.clone());
+        let (old, new) = ([Some("large"), Some("1")], [Some("\u{1}"), Some("1")]);
+        let messages = log(9, 100, &[update(3, None, &new), update(3, Some(&old), &new)]);
+        messages.iter().for_each(|message| changes.take(message, &mut fetch).expect("it is fine"));
+        let batch = changes.finish().expect("rows").expect("some");
+        let values: Vec<_> = batch.column(1).as_string::<i32>().iter().collect();
+        assert_eq!(values, [Some("the value of 1"), Some("large")]);
+        let marks = batch.column_by_name(UNCHANGED_COLUMN).expect("it is there").as_binary::<i32>();
+        assert_eq!(
+            marks.iter().collect::<Vec<_>>(),
+            [Some(&[2u8, 1][..]), None],
+            "who has the row keeps its value"
+        );
+    }
+
+    #[test]
+    fn a_table_that_has_the_name_of_another_one_is_not_read() {
+        let mut progress = tables();
+        progress.tables[0].oid = 4;
+        let mut changes = changes(Mode::All, progress);
+        assert!(take(&mut changes, &log(9, 100, &[insert(3, &[Some("a"), Some("1")])])).is_empty());
+        assert!(changes.has_stranger);
+    }
+}

@@ -1,0 +1,143 @@
+//! Which of a table's columns its log has. Otherwise the first change would tell, when the table was read already.
+
+use streamkeeper_dataflow::OperatorResult;
+
+use super::Settings;
+use super::identity::Server;
+use super::progress::Table;
+use super::setup::one;
+use crate::db::postgres::client::{Connection, literal};
+
+/// The first version whose log can have generated columns.
+pub(super) const WITH_GENERATED: u32 = 18;
+/// The first version in which a publication can have some columns only.
+const WITH_COLUMN_LISTS: u32 = 15;
+
+/// A column that is wanted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Column {
+    schema: String,
+    table: String,
+    name: String,
+    /// By what it is computed; `None`: its values are those of inserts and updates.
+    generated: Option<String>,
+}
+
+pub(super) fn has_generated(columns: &[Column]) -> bool {
+    columns.iter().any(|column| column.generated.is_some())
+}
+
+impl Settings {
+    /// The columns that are wanted, of all tables.
+    pub(super) fn columns(
+        &self,
+        connection: &mut Connection,
+        tables: &[Table],
+    ) -> OperatorResult<Vec<Column>> {
+        let oids: Vec<String> = tables.iter().map(|table| table.oid.to_string()).collect();
+        let query = format!(
+            "SELECT a.attrelid, a.attname, CASE WHEN a.attgenerated <> '' THEN pg_get_expr(d.adbin, d.adrelid) END FROM pg_attribute a \
+             LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum \
+             WHERE a.attrelid IN ({}) AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
+            oids.join(", ")
+        );
+        let rows = connection.query(&query).map_err(self.failed("cannot look for the columns"))?;
+        let mut columns = Vec::new();
+        for (table, oid) in tables.iter().zip(oids) {
+            let of_table = || rows.iter().filter(|row| row.first().and_then(Option::as_ref) == Some(&oid));
+            let name = |row: &Vec<Option<String>>| row.get(1).cloned().flatten().unwrap_or_default();
+            for wanted in &self.interest.wanted.columns {
+                let Some(row) = of_table().find(|row| name(row) == wanted.name) else {
+                    let there: Vec<String> = of_table().map(|row| format!("`{}`", name(row))).collect();
+                    return Err(self.fatal(format!(
+                        "table {}.{} has no column `{}`; it has {}",
+                        table.schema,
+                        table.name,
+                        wanted.name,
+                        there.join(", ")
+                    )));
+                };
+                columns.push(Column {
+                    schema: table.schema.clone(),
+                    table: table.name.clone(),
+                    name: wanted.name.clone(),
+                    generated: row.get(2).cloned().flatten(),
+                });
+            }
+        }
+        Ok(columns)
+    }
+
+    /// Refuses columns that the log does not have.
+    pub(super) fn check_columns(
+        &self,
+        connection: &mut Connection,
+        server: &Server,
+        columns: &[Column],
+    ) -> OperatorResult<()> {
+        let publication = literal(&self.publication);
+        let failed = self.failed("cannot look for the publication");
+        let has_generated = server.version >= WITH_GENERATED && {
+            let query = format!("SELECT pubgencols = 's' FROM pg_publication WHERE pubname = {publication}");
+            one(&connection.query(&query).map_err(&failed)?) == Some("t")
+        };
+        if let Some(column) = columns.iter().find(|column| column.generated.is_some() && !has_generated) {
+            return Err(self.fatal(without(column, server.version, &self.publication)));
+        }
+        if server.version < WITH_COLUMN_LISTS {
+            return Ok(());
+        }
+        let query = format!(
+            "SELECT schemaname, tablename, unnest(attnames) FROM pg_publication_tables WHERE pubname = {publication}"
+        );
+        let published = connection.query(&query).map_err(&failed)?;
+        let is_there = |column: &&Column| {
+            let Column { schema, table, name, .. } = column;
+            let row = [schema, table, name];
+            published.iter().any(|found| found.iter().map(Option::as_ref).eq(row.map(Some)))
+        };
+        match columns.iter().find(|column| column.generated.is_none() && !is_there(column)) {
+            None => Ok(()),
+            Some(Column { schema, table, name, .. }) => Err(self.fatal(format!(
+                "publication '{}' has only some columns of table {schema}.{table}, and not `{name}`: leave it out, or publish the whole table",
+                self.publication
+            ))),
+        }
+    }
+}
+
+/// What to do about a generated column that is not in the log.
+fn without(column: &Column, version: u32, publication: &str) -> String {
+    let Column { schema, table, name, generated } = column;
+    let expression = generated.as_deref().unwrap_or_default();
+    let publish = match version >= WITH_GENERATED {
+        true => format!(
+            ", or run ALTER PUBLICATION \"{publication}\" SET (publish_generated_columns = stored) if it is STORED"
+        ),
+        false => String::new(),
+    };
+    format!(
+        "column `{name}` of table {schema}.{table} is generated, and the log does not have it. Leave it out and compute it here, as in `{name} AS \
+         {expression}`{publish}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_generated_column_is_refused_with_what_mends_it() {
+        let text = |text: &str| text.to_owned();
+        let column = Column {
+            schema: text("public"),
+            table: text("t"),
+            name: text("gross"),
+            generated: Some(text("(net * 1.19)")),
+        };
+        let said = without(&column, 15, "p");
+        assert!(said.ends_with("as in `gross AS (net * 1.19)`"), "{said}");
+        let said = without(&column, 18, "p");
+        assert!(said.contains("ALTER PUBLICATION \"p\" SET (publish_generated_columns = stored)"), "{said}");
+    }
+}

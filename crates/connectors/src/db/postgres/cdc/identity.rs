@@ -1,0 +1,181 @@
+//! Whether what a checkpoint knows is still the same: the server, its history, and the tables. A place in the log means nothing elsewhere, and a table
+//! that was made anew has other rows, though its name is the same.
+
+use serde::{Deserialize, Serialize};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+
+use super::Settings;
+use super::pgoutput::{Lsn, lsn_of, shown};
+use super::progress::{Progress, Table};
+use crate::db::postgres::client::{Connection, literal};
+
+/// The first version with all that is asked of a server here.
+const OLDEST: u32 = 13;
+
+/// A server that was asked who it is.
+pub(super) struct Server {
+    /// 15 of `15.4`.
+    pub(super) version: u32,
+    pub(super) origin: Option<Origin>,
+}
+
+/// Whose log it is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Origin {
+    /// PostgreSQL's number for a database cluster and its standbys.
+    system: String,
+    /// Which one it is of the histories that the cluster has had: each promotion of a standby begins a new one.
+    timeline: u32,
+}
+
+impl Settings {
+    /// Asks a server who it is, and refuses one that is too old, or cannot be followed just now.
+    pub(super) fn server(&self, connection: &mut Connection) -> OperatorResult<Server> {
+        let failed = self.failed("cannot ask for the version");
+        let query = "SELECT current_setting('server_version_num'), current_setting('server_version'), pg_is_in_recovery()";
+        let rows = connection.query(query).map_err(&failed)?;
+        let text = |at: usize| rows.first().and_then(|row| row.get(at)?.as_deref()).unwrap_or_default();
+        let version = text(0).parse::<u32>().unwrap_or_default() / 10_000;
+        if version < OLDEST {
+            return Err(self.fatal(format!(
+                "the server is PostgreSQL {}, and 'postgres-cdc' needs {OLDEST} or a later one",
+                text(1)
+            )));
+        }
+        if text(2) == "t" {
+            return Err(OperatorError::recoverable(format!(
+                "{}: the server is a standby, and only a primary is followed: name that in 'hostname', or wait until this one is promoted",
+                self.place()
+            )));
+        }
+        let query = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()";
+        let failed = self.failed("cannot ask whose log it is");
+        let rows = match connection.query(query) {
+            // Some servers let only administrators know. Then nobody notices another server.
+            Err(failure) if failure.is("42501") => {
+                connection.settle().map(|()| Vec::new()).map_err(failed)?
+            }
+            rows => rows.map_err(failed)?,
+        };
+        let origin = rows.into_iter().next().and_then(|row| {
+            let mut row = row.into_iter().flatten();
+            Some(Origin { system: row.next()?, timeline: u32::from_str_radix(&row.next()?, 16).ok()? })
+        });
+        Ok(Server { version, origin })
+    }
+
+    /// Refuses to read on a log that is another one than what was read so far.
+    pub(super) fn recognise(&self, server: &Server, progress: &mut Progress) -> OperatorResult<()> {
+        let anew = "Start the job anew, without its checkpoint or savepoint";
+        if let (Some(known), Some(found)) = (&progress.origin, &server.origin) {
+            if known.system != found.system {
+                return Err(self.fatal(format!(
+                    "this is another database cluster than the one that was read so far (its system identifier is {}, and was {}), so that nobody \
+                     knows what has changed since. {anew}",
+                    found.system, known.system
+                )));
+            }
+            if known.timeline != found.timeline {
+                let parted = self.parted(known.timeline, found.timeline)?;
+                if parted.is_none_or(|parted| parted < progress.next) {
+                    let parted = parted.map_or_else(|| "an unknown place".to_owned(), shown);
+                    return Err(self.fatal(format!(
+                        "a standby was promoted that had the log only up to {parted}, and it was read up to {}: what was read beyond has never \
+                         happened here. {anew}",
+                        shown(progress.next)
+                    )));
+                }
+            }
+        }
+        progress.origin = server.origin.clone().or_else(|| progress.origin.take());
+        Ok(())
+    }
+
+    /// Where the histories of a cluster have parted.
+    fn parted(&self, before: u32, now: u32) -> OperatorResult<Option<Lsn>> {
+        let mut connection =
+            Connection::open_replication(&self.address).map_err(self.failed("cannot connect"))?;
+        let history = connection.query(&format!("TIMELINE_HISTORY {now}"));
+        let history = history.map_err(self.failed("cannot ask for the server's history"))?;
+        Ok(history.first().and_then(|row| end_of(before, row.get(1)?.as_deref()?)))
+    }
+
+    /// Looks whether the tables are those that were read so far, and are still in the log, which says nothing of either.
+    pub(super) fn look_for_tables(
+        &self,
+        connection: &mut Connection,
+        tables: &mut [Table],
+    ) -> OperatorResult<()> {
+        let names =
+            tables.iter().map(|table| format!("({}, {})", literal(&table.schema), literal(&table.name)));
+        let query = format!(
+            "SELECT n.nspname, c.relname, c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+             WHERE (n.nspname, c.relname) IN ({})",
+            names.collect::<Vec<_>>().join(", ")
+        );
+        let rows = connection.query(&query).map_err(self.failed("cannot look for the tables"))?;
+        let number = |table: &Table| {
+            let is_it = |row: &&Vec<Option<String>>| {
+                row.first().and_then(Option::as_ref) == Some(&table.schema)
+                    && row.get(1).and_then(Option::as_ref) == Some(&table.name)
+            };
+            rows.iter().find(is_it).and_then(|row| row.get(2)?.as_deref()?.parse::<u32>().ok())
+        };
+        for table in tables.iter_mut() {
+            let Table { schema, name, .. } = &*table;
+            match number(table) {
+                Some(found) if table.oid == 0 => table.oid = found,
+                Some(found) if table.oid == found => {}
+                Some(_) => {
+                    return Err(self.fatal(format!(
+                        "table {schema}.{name} was dropped and made anew: the rows read so far are those of the old one. Start the job anew, \
+                         without its checkpoint or savepoint"
+                    )));
+                }
+                None if !table.is_read => {
+                    return Err(self.fatal(format!("table {schema}.{name} was dropped before it was read")));
+                }
+                None if table.is_gone => {}
+                None => {
+                    notice::warn(format_args!(
+                        "{}: table {schema}.{name} is not there any more: its rows stay as they were, and nothing more comes of it",
+                        self.place()
+                    ));
+                    table.is_gone = true;
+                }
+            }
+        }
+        let left: Vec<Table> = tables.iter().filter(|table| !table.is_gone).cloned().collect();
+        if left.is_empty() {
+            return Err(self.fatal("the tables that are read were dropped"));
+        }
+        if let Some(table) = self.unpublished(connection, &left)?.0.first() {
+            let why = format!("publication '{}' does not have table {table} any more", self.publication);
+            let slot = self.slot(connection)?;
+            return Err(self.fatal(self.gone(&why, slot.as_ref())));
+        }
+        Ok(())
+    }
+}
+
+/// Where a timeline has ended, by the history of a later one: lines of a number, a place, and why.
+fn end_of(timeline: u32, history: &str) -> Option<Lsn> {
+    let timeline = timeline.to_string();
+    history.lines().find_map(|line| {
+        let mut words = line.split_whitespace();
+        (words.next() == Some(&timeline)).then(|| lsn_of(words.next()?))?
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_history_says_where_timelines_have_ended() {
+        let history = "1\t0/3000148\tno recovery target specified\n\n12\t1/A0\tbefore 2024-01-01\n";
+        assert_eq!(end_of(1, history), Some(0x300_0148));
+        assert_eq!(end_of(12, history), Some(0x1_0000_00A0));
+        assert_eq!([end_of(2, history), end_of(1, "")], [None, None]);
+    }
+}

@@ -1,0 +1,140 @@
+//! Tables as the log describes them, and which of their values are wanted.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::shorten;
+
+use super::pgoutput::{Cell, Relation, Tuple};
+use super::progress::Table;
+use crate::db::cdc::Wanted;
+
+/// Which changes are told.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// With the old rows.
+    All,
+    /// The newest row of each key, and which keys are gone.
+    Upsert,
+}
+
+/// What is wanted of the log.
+#[derive(Clone)]
+pub(super) struct Interest {
+    pub(super) mode: Mode,
+    pub(super) wanted: Arc<Wanted>,
+    /// The columns that tell a row to whoever reads it, if there are such.
+    pub(super) key: Vec<String>,
+    /// The tables are not read before their log, so that nobody has the rows that an update leaves in part as they were.
+    pub(super) lacks_rows: bool,
+}
+
+/// A table that is read.
+pub(super) struct Known {
+    /// Among those of the progress.
+    pub(super) table: usize,
+    /// For each of its columns, which of those wanted it is.
+    pub(super) columns: Vec<Option<usize>>,
+    /// Where the columns of the table's own key are.
+    pub(super) key: Vec<usize>,
+    /// Where those are that tell a row to whoever reads it.
+    pub(super) identity: Vec<usize>,
+}
+
+/// The tables that the log has described, by their numbers; `None`: nobody wants it.
+pub(super) type Relations = HashMap<u32, Option<Known>>;
+
+impl Interest {
+    /// Takes note of a table. True: it has the name of one that is read, and is another one. It was there before, or is there since.
+    pub(super) fn describe(
+        &self,
+        relations: &mut Relations,
+        relation: &Relation,
+        tables: &[Table],
+    ) -> OperatorResult<bool> {
+        let is_it = |table: &Table| table.schema == relation.schema && table.name == relation.name;
+        let is_stranger = |table: usize| !matches!(tables[table].oid, 0) && tables[table].oid != relation.id;
+        let (known, is_stranger) = match tables.iter().position(is_it) {
+            None => (None, false),
+            Some(table) if is_stranger(table) => (None, true),
+            Some(table) => (Some(self.known(relation, table, &tables[table])?), false),
+        };
+        relations.insert(relation.id, known);
+        Ok(is_stranger)
+    }
+
+    fn known(&self, relation: &Relation, number: usize, table: &Table) -> OperatorResult<Known> {
+        let place = format!("table {}.{}", relation.schema, relation.name);
+        if self.mode == Mode::All && relation.identity != b'f' {
+            return Err(OperatorError::fatal(no_old_rows(&place)));
+        }
+        let find = |name: &String| {
+            let at = relation.columns.iter().position(|(column, _)| column == name);
+            at.ok_or_else(|| OperatorError::fatal(format!("{place} has no column `{name}` in the log")))
+        };
+        let mut columns = vec![None; relation.columns.len()];
+        for (at, column) in self.wanted.columns.iter().enumerate() {
+            columns[find(&column.name)?] = Some(at);
+        }
+        let key = table.key.iter().map(|column| find(&column.name)).collect::<Result<Vec<_>, _>>()?;
+        let identity = self.key.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+        let mut told_by = identity.iter().chain(&key);
+        if let Some(at) = told_by.find(|at| self.mode == Mode::Upsert && !relation.columns[**at].1) {
+            let name = &relation.columns[*at].0;
+            return Err(OperatorError::fatal(format!(
+                "{place}: the log does not tell by column `{name}` which row is gone. Declare the PRIMARY KEY that the table has there, \
+                 or run ALTER TABLE … REPLICA IDENTITY FULL"
+            )));
+        }
+        Ok(Known { table: number, columns, key, identity })
+    }
+}
+
+/// What to do about a table whose old rows are not in the log.
+pub(super) fn no_old_rows(place: &str) -> String {
+    format!(
+        "{place}: the log has no old rows, which 'changelog-mode' = 'all' tells. Run ALTER TABLE … REPLICA IDENTITY FULL (and drop a \
+         slot that is older), or set 'changelog-mode' = 'upsert' and declare the PRIMARY KEY"
+    )
+}
+
+/// The texts of some columns; of what is missing, an empty one.
+pub(super) fn texts_of<'a>(tuple: Tuple<'a>, columns: &[usize]) -> Vec<&'a [u8]> {
+    let mut texts: Vec<&[u8]> = vec![&[]; columns.len()];
+    for (at, cell) in tuple.cells().enumerate() {
+        if let (Cell::Text(text), Some(place)) = (cell, columns.iter().position(|column| *column == at)) {
+            texts[place] = text;
+        }
+    }
+    texts
+}
+
+/// Which row of a table it is, for a message.
+pub(super) fn row_text(table: &Table, key: &[impl AsRef<[u8]>]) -> String {
+    let columns = table.key.iter().zip(key);
+    let columns: Vec<String> =
+        columns.map(|(column, text)| format!("{} = {}", column.name, shorten(text.as_ref()))).collect();
+    let row = if columns.is_empty() { String::new() } else { format!(", row with {}", columns.join(", ")) };
+    format!("table {}.{}{row}", table.schema, table.name)
+}
+
+/// Calls `take` with each value that is wanted of a row. What an update has left as it was is in the old row, if that is whole.
+pub(super) fn wanted_cells<'a>(
+    known: &Known,
+    tuple: Tuple<'a>,
+    old: Option<Tuple<'a>>,
+    mut take: impl FnMut(usize, Cell<'a>) -> OperatorResult<()>,
+) -> OperatorResult<()> {
+    let mut old = old.map(Tuple::cells);
+    for (cell, column) in tuple.cells().zip(&known.columns) {
+        let before = old.as_mut().and_then(Iterator::next);
+        let Some(column) = column else { continue };
+        let cell = match (cell, before) {
+            (Cell::Unchanged, Some(text @ Cell::Text(_))) => text,
+            (cell, _) => cell,
+        };
+        take(*column, cell)?;
+    }
+    Ok(())
+}

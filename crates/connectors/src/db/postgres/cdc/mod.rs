@@ -1,0 +1,219 @@
+//! `postgres-cdc`: tables of PostgreSQL and all that changes in them, by the options of Flink CDC.
+//!
+//! - `setup`: what has to be there, and what to do about what is missing: the tables and their `columns`, the publication, the `slot`; `identity`: whether
+//!   it is still the same
+//! - `follow`: reads the tables, and then their log; `progress`: how far it has come
+//! - `snapshot`: reads tables as they were where the log begins; `rewind`: what has changed in them since, of what is
+//!   `shown`
+//! - `stream`: the log as it comes; `pgoutput`: its messages; `known`: the tables in them; `changes`: from them to rows; `rows`: from rows to batches
+//! - `unread`: slots that nobody reads
+//!
+//! [`cdc`](crate::db::cdc) hands the batches over, and says what is in complete checkpoints, for the server to be told.
+
+mod changes;
+mod columns;
+mod follow;
+mod identity;
+mod known;
+mod options;
+mod pgoutput;
+mod progress;
+mod rewind;
+mod rows;
+mod setup;
+mod shown;
+mod slot;
+mod snapshot;
+mod stream;
+pub mod unread;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use streamkeeper_formats::infinity::Infinity;
+use streamkeeper_formats::options::Options;
+use streamkeeper_types::ConnectorError;
+
+use self::known::{Interest, Mode};
+use crate::api::connector::{Connector, Given, MetadataKeys};
+use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
+use crate::column_types::is_supported;
+use crate::db::cdc::{APPEND_ONLY, CdcSource, Wanted, is_append_only, metadata_type};
+use crate::db::postgres::client::{Address, Tls};
+
+pub(crate) const CONNECTOR: Connector = Connector {
+    options: &[options::OPTIONS],
+    source: Some(table_source),
+    metadata: Some(MetadataKeys { keys: METADATA, type_of: metadata_type, written: &[] }),
+    gives_changes: |given| !is_append_only(given),
+    gives_upserts: |given| is_upsert(given) && !is_append_only(given),
+    ..Connector::new("postgres-cdc")
+};
+
+const METADATA: &str = "'table_name', 'schema_name', 'database_name', 'op_ts' and 'row_kind'";
+
+/// Where to begin when there is no checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Start {
+    /// With the tables, and then their log.
+    Initial,
+    /// With the tables, and nothing then.
+    Snapshot,
+    /// With what changes from now on.
+    Latest,
+    /// Where the slot was confirmed.
+    Committed,
+}
+
+/// Who makes the publication.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Publication {
+    /// The job, for its tables.
+    Tables,
+    /// The job, for all tables.
+    All,
+    /// Somebody else.
+    Given,
+}
+
+/// What a table's options say.
+struct Settings {
+    address: Address,
+    /// Names, or patterns of them.
+    schema: String,
+    table: String,
+    slot: String,
+    /// Whether standbys are to know the slot.
+    failover: bool,
+    publication: String,
+    create: Publication,
+    start: Start,
+    interest: Interest,
+    /// How often a lost connection is tried again.
+    retries: u32,
+    /// How many complete checkpoints the server keeps the log for, beside the newest.
+    kept_checkpoints: usize,
+}
+
+impl Settings {
+    fn place(&self) -> String {
+        self.address.place()
+    }
+}
+
+fn is_upsert(given: &Given) -> bool {
+    given.get("changelog-mode").is_some_and(|mode| mode.eq_ignore_ascii_case("upsert"))
+}
+
+fn table_source(
+    table: &TableDescriptor,
+    request: &ScanRequest,
+    options: &Options<'_>,
+) -> Result<ScanTable, ConnectorError> {
+    let address = address(&table.name, options)?;
+    if let Some(plugin) = options.get("decoding.plugin.name").filter(|plugin| *plugin != "pgoutput") {
+        return Err(options.invalid("decoding.plugin.name", plugin, "pgoutput, which every server has"));
+    }
+    let start = match options.get("scan.startup.mode").map(str::to_ascii_lowercase).as_deref() {
+        None | Some("initial") => Start::Initial,
+        Some("snapshot") => Start::Snapshot,
+        Some("latest-offset") => Start::Latest,
+        Some("committed-offset") => Start::Committed,
+        Some(other) => {
+            let modes = "initial, latest-offset, committed-offset or snapshot";
+            return Err(options.invalid("scan.startup.mode", other, modes));
+        }
+    };
+    let mode = match options.get("changelog-mode").map(str::to_ascii_lowercase).as_deref() {
+        None | Some("all") => Mode::All,
+        Some("upsert") if table.primary_key.is_empty() => {
+            let name = &table.name;
+            return Err(ConnectorError::invalid(format!(
+                "Primary key must be present when upsert mode is selected (table `{name}`)."
+            )));
+        }
+        Some("upsert") => Mode::Upsert,
+        Some(other) => return Err(options.invalid("changelog-mode", other, "all or upsert")),
+    };
+    for name in ["scan.include-partitioned-tables.enabled", "scan.newly-added-table.enabled"] {
+        if options.bool(name, false)? {
+            options.refuse(name, "name the tables, or a pattern of them, in 'table-name'")?;
+        }
+    }
+    if let Some(column) = table.columns.iter().find(|column| !is_supported(&column.data_type.kind)) {
+        return Err(ConnectorError::invalid(format!(
+            "table `{}`: connector 'postgres-cdc' has no form for column `{}` of type {}",
+            table.name, column.name, column.data_type
+        )));
+    }
+    let debezium = options.within("debezium.");
+    let (publication, create) = publication(&debezium)?;
+    let has_kinds = !options.bool(APPEND_ONLY.name, false)?;
+    let mut wanted = Wanted::new(table, request, Some(&address.database), has_kinds)?;
+    wanted.marks_unchanged = mode == Mode::Upsert && has_kinds;
+    wanted.infinity = Infinity::of(options)?;
+    let settings = Settings {
+        schema: options.required("schema-name")?.to_owned(),
+        table: options.required("table-name")?.to_owned(),
+        slot: options.required("slot.name")?.to_owned(),
+        failover: debezium.bool("slot.failover", false)?,
+        publication,
+        create,
+        start,
+        interest: Interest {
+            mode,
+            wanted: Arc::new(wanted),
+            key: table.primary_key.iter().map(|at| table.columns[*at].name.clone()).collect(),
+            lacks_rows: matches!(start, Start::Latest | Start::Committed),
+        },
+        retries: options.number("connect.max-retries")?.unwrap_or(3),
+        kept_checkpoints: options.number("scan.lsn-commit.checkpoints-num-delay")?.unwrap_or(3),
+        address,
+    };
+    let is_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    if settings.slot.is_empty() || !settings.slot.chars().all(is_name) {
+        return Err(options.invalid(
+            "slot.name",
+            &settings.slot,
+            "of lower-case letters, digits and underscores",
+        ));
+    }
+    options.finish()?;
+    let description = format!("postgres-cdc {} ({}.{})", settings.place(), settings.schema, settings.table);
+    Ok(ScanTable { source: Arc::new(CdcSource(Arc::new(settings))), description })
+}
+
+/// Where the database of a table is, and who asks.
+fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError> {
+    let port = options.number::<u16>("port")?.unwrap_or(5432);
+    let mut address = Address::new(options.required("hostname")?, port, options.required("database-name")?);
+    options.required("username")?.clone_into(&mut address.user);
+    address.password = Some(options.required("password")?.to_owned());
+    address.connect_timeout = options.duration("connect.timeout", Duration::from_secs(30))?;
+    let debezium = options.within("debezium.");
+    let ssl = ["sslmode", "sslrootcert", "sslcert", "sslkey", "sslfactory"];
+    let ssl = ssl.map(|name| (name, debezium.get(&format!("database.{name}"))));
+    address.tls =
+        Tls::new(ssl.into_iter().filter_map(|(name, value)| Some((name, value?)))).map_err(|expected| {
+            ConnectorError::invalid(format!(
+                "table `{}`: 'debezium.database.ssl…' is to be {expected}",
+                table
+            ))
+        })?;
+    Ok(address)
+}
+
+/// Its name, and who makes it. Debezium would make one for all tables, which only a superuser may, and which stops updates of tables
+/// without a key.
+fn publication(debezium: &Options<'_>) -> Result<(String, Publication), ConnectorError> {
+    let create = match debezium.get("publication.autocreate.mode") {
+        None | Some("filtered") => Publication::Tables,
+        Some("all_tables") => Publication::All,
+        Some("disabled") => Publication::Given,
+        Some(other) => {
+            let modes = "filtered, all_tables or disabled";
+            return Err(debezium.invalid("publication.autocreate.mode", other, modes));
+        }
+    };
+    Ok((debezium.get("publication.name").unwrap_or("dbz_publication").to_owned(), create))
+}

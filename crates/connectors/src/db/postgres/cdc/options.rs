@@ -1,0 +1,95 @@
+//! What may be given for a table of `postgres-cdc`.
+
+use streamkeeper_formats::declared::{Declared, choice, flag, needless, secret, text};
+use streamkeeper_formats::infinity::INFINITY;
+
+use crate::db::cdc::APPEND_ONLY;
+
+pub(super) const OPTIONS: &[Declared] = &[
+    text("hostname", "required", ""),
+    text("port", "5432", ""),
+    text("username", "required", ""),
+    secret("password", "required", ""),
+    text("database-name", "required", ""),
+    text("schema-name", "required", "a name, or a pattern of names"),
+    text("table-name", "required", "the same: several tables may have the same columns"),
+    text(
+        "slot.name",
+        "required",
+        "where the server notes how far the log was read. It is made if it is not there. Each table of a script needs its own",
+    ),
+    choice(
+        "changelog-mode",
+        &["all", "upsert"],
+        "only the newest row of each PRIMARY KEY is read, for tables without REPLICA IDENTITY FULL. The job keeps the rows to know the old ones",
+    ),
+    choice(
+        "scan.startup.mode",
+        &["initial", "latest-offset", "committed-offset", "snapshot"],
+        "only what changes from now on, from where the slot was confirmed, or only the table as it is",
+    ),
+    text(
+        "scan.lsn-commit.checkpoints-num-delay",
+        "3",
+        "so many checkpoints before the last can still be restored; the server keeps the log for them",
+    ),
+    APPEND_ONLY,
+    INFINITY,
+    text("connect.timeout", "30 s", ""),
+    text("connect.max-retries", "3", "after a lost connection"),
+    text("decoding.plugin.name", "`pgoutput`", "there is no other"),
+    text(
+        "debezium.publication.name",
+        "`dbz_publication`",
+        "which tables are in the log for us. It is made, or the table added to it",
+    ),
+    choice(
+        "debezium.publication.autocreate.mode",
+        &["filtered", "all_tables", "disabled"],
+        "has all tables, for which the user has to be a superuser, or is made by somebody else",
+    ),
+    flag(
+        "debezium.slot.failover",
+        "`false`",
+        "standbys get a copy of the slot when it is made, so that the job goes on after a failover: from PostgreSQL 17 on",
+    ),
+    text("debezium.database.sslmode", "`prefer`", "[as above](#tls), like the next four"),
+    text("debezium.database.sslrootcert", "none", ""),
+    text("debezium.database.sslcert", "none", ""),
+    text("debezium.database.sslkey", "none", ""),
+    text("debezium.database.sslfactory", "none", ""),
+    flag(
+        "scan.include-partitioned-tables.enabled",
+        "`false`",
+        "`true` is refused: name the partitions, by a pattern",
+    ),
+    flag("scan.newly-added-table.enabled", "`false`", "`true` is refused"),
+    needless("chunk-key.even-distribution.factor.lower-bound"),
+    needless("chunk-key.even-distribution.factor.upper-bound"),
+    needless("chunk-meta.group.size"),
+    needless("connection.pool.size"),
+    needless("heartbeat.interval.ms"),
+    needless("scan.incremental.close-idle-reader.enabled"),
+    needless("scan.incremental.snapshot.backfill.skip"),
+    needless("scan.incremental.snapshot.chunk.key-column"),
+    needless("scan.incremental.snapshot.chunk.size"),
+    needless("scan.incremental.snapshot.enabled"),
+    needless("scan.incremental.snapshot.unbounded-chunk-first.enabled"),
+    needless("scan.snapshot.fetch.size"),
+    needless("table-id.include-database"),
+    // Of Debezium, what changes how fast it is, and not what is read.
+    needless("debezium.database.tcpKeepAlive"),
+    needless("debezium.heartbeat.interval.ms"),
+    needless("debezium.max.batch.size"),
+    needless("debezium.max.queue.size"),
+    needless("debezium.max.queue.size.in.bytes"),
+    needless("debezium.poll.interval.ms"),
+    needless("debezium.provide.transaction.metadata"),
+    needless("debezium.slot.max.retries"),
+    needless("debezium.slot.retry.delay.ms"),
+    needless("debezium.snapshot.fetch.size"),
+    needless("debezium.snapshot.isolation.mode"),
+    needless("debezium.snapshot.lock.timeout.ms"),
+    needless("debezium.snapshot.locking.mode"),
+    needless("debezium.status.update.interval.ms"),
+];

@@ -1,0 +1,259 @@
+//! Tables as they were where the log begins, though the database shows them only as they are now. Does no I/O.
+//!
+//! Of each row that has changed since, the log's first change says what it was. Where the log tells an old row only by its key, the new row
+//! takes its place: it is told again, and by its key nobody sees the difference.
+
+use std::collections::{BTreeMap, HashMap};
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::known::{Interest, Known, Relations, texts_of, wanted_cells};
+use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
+use super::progress::Table;
+use super::shown::Shown;
+
+/// Of changed rows that are held.
+const MAX_BYTES: usize = 1 << 30;
+
+/// The texts of a row, in the order of the columns wanted; `None` is NULL.
+pub(super) type Texts = Vec<Option<Box<[u8]>>>;
+
+/// What a row was.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Was {
+    /// There was none.
+    Absent,
+    Row(Texts),
+    /// The same, but for large values that an update has left as they were: the table has them, if it has the row still.
+    Partly(Texts),
+    /// Only its key is known, and that it has gone since.
+    Gone(Texts),
+}
+
+/// What was different in a table.
+#[derive(Default)]
+pub(super) struct Before {
+    /// By what [`Table::sorted`] makes of the key.
+    pub(super) rows: BTreeMap<Vec<u8>, Was>,
+    /// Of a table without a key: how much more often each row was there.
+    pub(super) counts: HashMap<Texts, i64>,
+    /// The key behind which rows are of interest.
+    behind: Option<Vec<u8>>,
+}
+
+pub(super) struct Rewind<'a> {
+    interest: &'a Interest,
+    tables: &'a [Table],
+    relations: Relations,
+    before: Vec<Before>,
+    num_bytes: usize,
+    /// What the tables are read with.
+    shown: Shown,
+    /// Whether they have what the log's current transaction did.
+    is_shown: bool,
+    /// Where the log is.
+    pub(super) place: Lsn,
+}
+
+impl<'a> Rewind<'a> {
+    pub(super) fn new(interest: &'a Interest, tables: &'a [Table], shown: Shown) -> Self {
+        let behind = |table: &Table| table.last.as_ref().map(|last| table.sorted(last));
+        let before =
+            tables.iter().map(|table| Before { behind: behind(table), ..Before::default() }).collect();
+        Self {
+            interest,
+            tables,
+            relations: Relations::new(),
+            before,
+            num_bytes: 0,
+            shown,
+            is_shown: false,
+            place: 0,
+        }
+    }
+
+    /// What was different in each table.
+    pub(super) fn finish(self) -> Vec<Before> {
+        self.before
+    }
+
+    /// Takes a message of the log.
+    pub(super) fn take(&mut self, message: &[u8]) -> OperatorResult<()> {
+        let malformed = |reason| OperatorError::fatal(format!("PostgreSQL's log: {reason}"));
+        match pgoutput::decode(message).map_err(malformed)? {
+            Message::Begin { commit, transaction, .. } => {
+                self.place = self.place.max(commit);
+                self.is_shown = self.shown.has(transaction);
+            }
+            Message::Relation(relation) => {
+                self.interest.describe(&mut self.relations, &relation, self.tables)?;
+            }
+            _ if !self.is_shown => {}
+            Message::Insert { relation, new } => self.change(relation, None, Some(new), true)?,
+            Message::Update { relation, old, new } => self.change(relation, old, Some(new), false)?,
+            Message::Delete { relation, old } => self.change(relation, Some(old), None, false)?,
+            Message::Commit { .. } | Message::Truncate { .. } | Message::Other => {}
+        }
+        if self.num_bytes > MAX_BYTES {
+            return Err(OperatorError::fatal(format!(
+                "more than {} GiB of rows have changed since the tables were begun to be read. Start the job anew, without its checkpoint, \
+                 and drop its slot before",
+                MAX_BYTES >> 30
+            )));
+        }
+        Ok(())
+    }
+
+    fn change(
+        &mut self,
+        relation: u32,
+        old: Option<Tuple<'_>>,
+        new: Option<Tuple<'_>>,
+        is_insert: bool,
+    ) -> OperatorResult<()> {
+        let Some(Some(known)) = self.relations.get(&relation) else { return Ok(()) };
+        let (table, before) = (&self.tables[known.table], &mut self.before[known.table]);
+        if table.is_read {
+            return Ok(());
+        }
+        let wanted = &self.interest.wanted.columns;
+        let read = |tuple, old| texts(known, tuple, old, wanted.len());
+        let size = |row: &Texts| row.iter().flatten().map(|text| text.len() + 24).sum::<usize>() + 64;
+        if table.key.is_empty() {
+            let (old_row, new_row) = (old.map(|row| read(row, None)), new.map(|row| read(row, old)));
+            for (row, count) in [(old_row, 1), (new_row, -1)] {
+                if let Some((row, _)) = row.transpose()? {
+                    self.num_bytes += size(&row);
+                    *before.counts.entry(row).or_default() += count;
+                }
+            }
+            return Ok(());
+        }
+        let key = |tuple| table.sorted(&texts_of(tuple, &known.key));
+        let mut note = |key: Vec<u8>, was: Was| {
+            if before.behind.as_ref().is_some_and(|behind| key <= *behind) || before.rows.contains_key(&key) {
+                return;
+            }
+            self.num_bytes += key.len()
+                + if let Was::Row(row) | Was::Partly(row) | Was::Gone(row) = &was { size(row) } else { 64 };
+            before.rows.insert(key, was);
+        };
+        let old_key = old.map(key);
+        if let (Some(old), Some(key)) = (old, &old_key) {
+            let (row, _) = read(old, None)?;
+            if !old.is_key {
+                note(key.clone(), Was::Row(row));
+            } else if row.iter().zip(wanted).all(|(text, column)| text.is_some() || column.data_type.nullable)
+            {
+                note(key.clone(), Was::Gone(row));
+            }
+        }
+        let Some(new) = new else { return Ok(()) };
+        let new_key = key(new);
+        if is_insert || old_key.is_some_and(|old| old != new_key) {
+            note(new_key, Was::Absent);
+        } else if old.is_none() {
+            let (row, is_whole) = read(new, None)?;
+            note(new_key, if is_whole { Was::Row(row) } else { Was::Partly(row) });
+        }
+        Ok(())
+    }
+}
+
+/// The values that are wanted of a row, and whether all of them are known.
+fn texts(
+    known: &Known,
+    tuple: Tuple<'_>,
+    old: Option<Tuple<'_>>,
+    width: usize,
+) -> OperatorResult<(Texts, bool)> {
+    let (mut row, mut is_whole) = (vec![None; width], true);
+    wanted_cells(known, tuple, old, |column, cell| {
+        match cell {
+            Cell::Text(text) => row[column] = Some(text.into()),
+            Cell::Unchanged => is_whole = false,
+            Cell::Null => {}
+        }
+        Ok(())
+    })?;
+    Ok((row, is_whole))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use streamkeeper_types::schema::{DataType, Field};
+
+    use super::super::known::Mode;
+    use super::super::pgoutput::tests::{begin, commit, delete, insert, relation, update};
+    use super::super::progress::{KeyColumn, Order};
+    use super::*;
+    use crate::api::table::{ScanRequest, TableDescriptor};
+    use crate::db::cdc::Wanted;
+
+    fn before(mode: Mode, table: &Table, changes: &[Vec<u8>]) -> Before {
+        let columns = ["id", "v"].map(|name| Field::new(name, DataType::string())).to_vec();
+        let of = TableDescriptor { columns, ..TableDescriptor::default() };
+        let request = ScanRequest { projection: vec![0, 1], ..ScanRequest::default() };
+        let wanted = Arc::new(Wanted::new(&of, &request, Some("shop"), true).expect("both are there"));
+        let interest = Interest { mode, wanted, key: Vec::new(), lacks_rows: false };
+        let shown = Shown::parse("9:11:10").expect("a snapshot");
+        let mut rewind = Rewind::new(&interest, std::slice::from_ref(table), shown);
+        let head = [relation(3, "t", b'f', &["v", "id"]), begin(100, 9)];
+        // The same again, by one that was not over when the tables were read.
+        let again = [commit(105), begin(100, 10)];
+        let messages = head.iter().chain(changes).chain(&again).chain(changes);
+        for message in messages.chain([&commit(105)]) {
+            rewind.take(message).expect("it is fine");
+        }
+        assert_eq!(rewind.place, 100);
+        rewind.finish().remove(0)
+    }
+
+    fn texts(row: [&str; 2]) -> Texts {
+        row.map(|text| Some(text.as_bytes().into())).to_vec()
+    }
+
+    #[test]
+    fn the_first_change_of_a_row_says_what_it_was() {
+        let mut table = Table::new("public".into(), "t".into(), false);
+        table.key = vec![KeyColumn { name: "id".into(), order: Order::Number }];
+        table.last = Some(vec!["1".into()]);
+        let row = |v, id| [Some(v), Some(id)];
+        let changes = [
+            insert(3, &row("a", "2")),
+            delete(3, &row("a", "2")),
+            update(3, Some(&row("a", "3")), &row("b", "3")),
+            update(3, Some(&row("b", "3")), &row("c", "4")),
+            delete(3, &row("a", "1")),
+            update(3, None, &row("n", "5")),
+            update(3, None, &row("\u{1}", "6")),
+        ];
+        let before = before(Mode::All, &table, &changes);
+        let found: Vec<(Vec<u8>, Was)> = before.rows.into_iter().collect();
+        let expected = [
+            ("2", Was::Absent),
+            ("3", Was::Row(texts(["3", "a"]))),
+            ("4", Was::Absent),
+            ("5", Was::Row(texts(["5", "n"]))),
+            ("6", Was::Partly(vec![Some(b"6"[..].into()), None])),
+        ];
+        assert_eq!(found, expected.map(|(id, was)| (table.sorted(&[id]), was)));
+    }
+
+    #[test]
+    fn rows_without_a_key_are_counted() {
+        let table = Table::new("public".into(), "t".into(), false);
+        let row = |v| [Some(v), Some("1")];
+        let changes = [
+            insert(3, &row("a")),
+            insert(3, &row("a")),
+            delete(3, &row("b")),
+            update(3, Some(&row("a")), &row("c")),
+        ];
+        let before = before(Mode::All, &table, &changes);
+        let count = |v| before.counts[&texts(["1", v])];
+        assert_eq!([count("a"), count("b"), count("c")], [-1, 1, -1]);
+    }
+}

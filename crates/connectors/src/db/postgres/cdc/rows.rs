@@ -1,0 +1,174 @@
+//! From the texts in which PostgreSQL writes values to the columns of batches.
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::codec::shorten;
+use streamkeeper_formats::column::Column;
+use streamkeeper_types::schema::Field;
+use streamkeeper_types::text::time::{self, TimestampFormat};
+
+use super::pgoutput::Cell;
+use crate::db::cdc::Rows;
+
+impl Rows {
+    /// Appends a value of the row that [`Rows::end`] ends.
+    ///
+    /// # Errors
+    /// When the column does not hold it.
+    pub(super) fn push(&mut self, column: usize, cell: Cell<'_>) -> OperatorResult<()> {
+        let (into, Field { name, data_type }) = (&mut self.columns[column], &self.wanted.columns[column]);
+        let reason = match cell {
+            Cell::Null => {
+                into.push_null();
+                return Ok(());
+            }
+            Cell::Text(text) if push_text(into, text) || self.wanted.infinity.push(into, name, text) => {
+                return Ok(());
+            }
+            Cell::Text(text) => format!("{} does not fit", shorten(text)),
+            Cell::Unchanged if self.wanted.marks_unchanged => {
+                self.mark_unchanged(column, false);
+                return self.push_unknown(column);
+            }
+            Cell::Unchanged => "the log does not have a large value that an update has left as it was. Run ALTER TABLE … REPLICA \
+                                IDENTITY FULL, or leave the column out"
+                .to_owned(),
+        };
+        Err(OperatorError::fatal(format!("column `{name}` of type {data_type}: {reason}")))
+    }
+
+    /// Appends something in place of a value that nobody knows: NULL, unless the column has none.
+    pub(super) fn push_unknown(&mut self, column: usize) -> OperatorResult<()> {
+        let (into, Field { name, data_type }) = (&mut self.columns[column], &self.wanted.columns[column]);
+        let is_pushed = match into {
+            into if data_type.nullable => {
+                into.push_null();
+                true
+            }
+            Column::Text(into) | Column::Binary(into) => {
+                into.push(b"");
+                true
+            }
+            into => into.push_number(b"0"),
+        };
+        if !is_pushed {
+            let reason = "the log does not have a value, and the column is NOT NULL";
+            return Err(OperatorError::fatal(format!("column `{name}` of type {data_type}: {reason}")));
+        }
+        Ok(())
+    }
+}
+
+/// Appends a value as PostgreSQL writes it; false when the column does not hold it.
+fn push_text(column: &mut Column, text: &[u8]) -> bool {
+    match column {
+        Column::Text(column) => column.push(text),
+        Column::Boolean(column) => match text {
+            b"t" => column.values.push(true),
+            b"f" => column.values.push(false),
+            _ => return false,
+        },
+        Column::Binary(column) => {
+            let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
+            let Some(digits) = text.strip_prefix(b"\\x") else { return false };
+            if digits.len() % 2 == 1 || !digits.iter().all(u8::is_ascii_hexdigit) {
+                return false;
+            }
+            let byte = |pair: &[u8]| pair.iter().filter_map(digit).fold(0, |byte, digit| byte << 4 | digit);
+            column.values.extend(digits.chunks(2).map(byte));
+            column.close();
+        }
+        Column::Timestamp { values, per_second, .. } => {
+            // The session's zone is UTC.
+            let text = text.strip_suffix(b"+00").unwrap_or(text);
+            let value = time::parse_timestamp(text, TimestampFormat::Sql, false)
+                .and_then(|(days, nanos)| time::to_epoch(days, nanos, *per_second));
+            let Some(value) = value else { return false };
+            values.values.push(value);
+        }
+        Column::Date(_) | Column::Time(_) => return column.push_time(text, TimestampFormat::Sql),
+        _ => return column.push_number(text),
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::AsArray;
+    use arrow::datatypes::TimestampMillisecondType;
+    use streamkeeper_formats::codec::Encoder;
+    use streamkeeper_formats::csv::{CsvEncoder, CsvOptions};
+    use streamkeeper_types::row_kind::{DELETE, ROW_KIND_COLUMN, UPDATE_AFTER};
+    use streamkeeper_types::schema::{MetadataColumn, TypeKind};
+
+    use super::*;
+    use crate::api::table::{ScanRequest, TableDescriptor};
+    use crate::db::cdc::{Wanted, metadata_type};
+
+    fn table() -> TableDescriptor {
+        let kinds = [
+            ("id", TypeKind::BigInt),
+            ("ok", TypeKind::Boolean),
+            ("bytes", TypeKind::Varbinary(streamkeeper_types::schema::MAX_LENGTH)),
+            ("at", TypeKind::TimestampLtz(3)),
+            ("n", TypeKind::Decimal { precision: 10, scale: 2 }),
+            ("day", TypeKind::Date),
+        ];
+        let metadata = |key: &str| MetadataColumn {
+            name: key.into(),
+            key: key.into(),
+            data_type: metadata_type(key).expect("it is known"),
+        };
+        TableDescriptor {
+            name: "t".into(),
+            columns: kinds.map(|(name, kind)| Field::new(name, kind.into())).to_vec(),
+            metadata_columns: vec![metadata("op_ts"), metadata("table_name"), metadata("row_kind")],
+            ..TableDescriptor::default()
+        }
+    }
+
+    #[test]
+    fn texts_become_values() {
+        let request = ScanRequest { projection: vec![7, 0, 1, 2, 3, 4, 5, 6, 8], ..ScanRequest::default() };
+        let wanted = Wanted::new(&table(), &request, Some("shop"), true).expect("all are there");
+        let mut rows = Rows::new(Arc::new(wanted));
+        let texts: [&[u8]; 6] =
+            [b"1", b"t", b"\\x00ff", b"2024-02-29 10:00:00.5+00", b"12.30", b"2024-02-29"];
+        for (at, text) in texts.into_iter().enumerate() {
+            rows.push(at, Cell::Text(text)).expect("it fits");
+        }
+        rows.end(UPDATE_AFTER, 7, ("public", "orders"));
+        (0..6).for_each(|at| rows.push(at, Cell::Null).expect("all may be NULL"));
+        rows.end(DELETE, 8, ("public", "others"));
+        let batch = rows.finish().expect("rows");
+        let fields = batch.schema().fields().iter().map(|field| field.name().clone()).collect::<Vec<_>>();
+        assert_eq!(
+            fields,
+            ["table_name", "id", "ok", "bytes", "at", "n", "day", "op_ts", "row_kind", ROW_KIND_COLUMN]
+        );
+        let shown: Vec<Field> = [1, 2, 3, 4, 5, 6].map(|at| table().columns[at - 1].clone()).to_vec();
+        let mut text = Vec::new();
+        let values = batch.project(&[1, 2, 3, 4, 5, 6]).expect("columns");
+        CsvEncoder::new(CsvOptions::default(), &shown).encode(&values, &mut text).expect("text");
+        assert_eq!(
+            String::from_utf8_lossy(&text),
+            "1,true,AP8=,\"2024-02-29 10:00:00.5Z\",12.3,2024-02-29\n,,,,,\n"
+        );
+        let texts = |at: usize| batch.column(at).as_string::<i32>().iter().flatten().collect::<Vec<_>>();
+        assert_eq!([texts(0), texts(8)], [["orders", "others"], ["+U", "-D"]]);
+        assert_eq!(batch.column(7).as_primitive::<TimestampMillisecondType>().values().to_vec(), [7, 8]);
+    }
+
+    #[test]
+    fn a_value_that_does_not_fit_is_named_with_its_column() {
+        let request = ScanRequest { projection: vec![0, 2], ..ScanRequest::default() };
+        let wanted = Wanted::new(&table(), &request, Some("shop"), true).expect("all are there");
+        let mut rows = Rows::new(Arc::new(wanted));
+        let error = rows.push(0, Cell::Text(b"many")).expect_err("no number").to_string();
+        assert!(error.contains("column `id` of type BIGINT") && error.contains("many"), "{error}");
+        assert!(rows.push(1, Cell::Text(b"\\x0")).is_err());
+        let error = rows.push(1, Cell::Unchanged).expect_err("it is not there").to_string();
+        assert!(error.contains("REPLICA IDENTITY FULL"), "{error}");
+    }
+}

@@ -1,0 +1,268 @@
+//! What has to be there before a log can be read: tables, a publication, a slot. Each that is missing or wrong is told with what to do.
+
+use std::time::{Duration, Instant};
+
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+
+use super::columns::{WITH_GENERATED, has_generated};
+use super::known::{Mode, no_old_rows};
+use super::pgoutput::{Lsn, lsn_of, shown};
+use super::progress::{KeyColumn, Moment, Order, Progress, Table};
+use super::{Publication, Settings, Start};
+use crate::db::Failure;
+use crate::db::postgres::client::{Connection, literal, quoted};
+
+/// PostgreSQL's numbers of types.
+const WHOLE_NUMBERS: [&str; 3] = ["20", "21", "23"];
+const UUID: &str = "2950";
+
+/// Bytes of a slot's log that are read for tables that are read anew.
+const MAX_BACKLOG: Lsn = 256 << 20;
+
+impl Settings {
+    pub(super) fn fatal(&self, message: impl std::fmt::Display) -> OperatorError {
+        OperatorError::fatal(format!("{}: {message}", self.place()))
+    }
+
+    pub(super) fn failed(&self, what: &str) -> impl Fn(Failure) -> OperatorError + use<> {
+        let what = format!("{}: {what}", self.place());
+        move |failure| failure.during(&what)
+    }
+
+    /// Prepares everything, and says where to begin.
+    pub(super) fn begin(&self, connection: &mut Connection, is_first: bool) -> OperatorResult<Progress> {
+        let is_read = matches!(self.start, Start::Latest | Start::Committed);
+        let (tables, identities) = self.tables(connection, is_read)?;
+        if self.start == Start::Snapshot {
+            return Ok(Progress { tables, ..Progress::default() });
+        }
+        let server = self.server(connection)?;
+        let level = connection.query("SHOW wal_level").map_err(self.failed("cannot ask for 'wal_level'"))?;
+        if one(&level) != Some("logical") {
+            return Err(self.fatal(
+                "the server's log has no rows. Run ALTER SYSTEM SET wal_level = logical, and start the server again",
+            ));
+        }
+        for (table, identity) in tables.iter().zip(identities) {
+            let place = format!("table {}.{}", table.schema, table.name);
+            match (self.interest.mode, identity.as_str()) {
+                (Mode::All, "f") => {}
+                (Mode::All, _) => return Err(self.fatal(no_old_rows(&place))),
+                (Mode::Upsert, "n") => return Err(self.fatal(no_identity(&place))),
+                (Mode::Upsert, "d") if table.key.is_empty() => return Err(self.fatal(no_identity(&place))),
+                (Mode::Upsert, _) => {}
+            }
+        }
+        let columns = self.columns(connection, &tables)?;
+        let is_new =
+            self.publish(connection, &tables, server.version >= WITH_GENERATED && has_generated(&columns))?;
+        self.check_columns(connection, &server, &columns)?;
+        let end = self.end_of_log(connection)?;
+        let slot = self.free_slot(connection, is_first)?;
+        let next = match slot.map(|slot| slot.confirmed) {
+            None => self.create_slot(connection, &server)?,
+            // Nobody needs so much of what was before: what the tables have now is shorter.
+            Some(confirmed)
+                if self.start == Start::Initial && end.saturating_sub(confirmed) > MAX_BACKLOG =>
+            {
+                let drop = format!("SELECT pg_drop_replication_slot({})", literal(&self.slot));
+                connection.query(&drop).map_err(self.failed("cannot begin the slot anew"))?;
+                self.create_slot(connection, &server)?
+            }
+            Some(confirmed) => {
+                if is_new {
+                    // Changes made before are not in it, though their transactions may end later.
+                    let now = self.moment(connection)?;
+                    self.wait(connection, |moment| moment.is_behind(&now))?;
+                }
+                match self.start {
+                    Start::Latest => end,
+                    _ => confirmed,
+                }
+            }
+        };
+        Ok(Progress { tables, next, within: None, origin: server.origin })
+    }
+
+    /// Those of the names asked for, with how the log tells which old row is meant.
+    fn tables(
+        &self,
+        connection: &mut Connection,
+        is_read: bool,
+    ) -> OperatorResult<(Vec<Table>, Vec<String>)> {
+        let matches = |column: &str, name: &str| {
+            format!("({column} = {} OR {column} ~ {})", literal(name), literal(&format!("^(?:{name})$")))
+        };
+        let query = format!(
+            "SELECT n.nspname, c.relname, c.relkind, c.relreplident, c.oid, a.attname, a.atttypid \
+             FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+             LEFT JOIN pg_index i ON i.indrelid = c.oid AND i.indisprimary \
+             LEFT JOIN LATERAL unnest(i.indkey::int2[]) WITH ORDINALITY AS k (number, place) ON TRUE \
+             LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum = k.number \
+             WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema') \
+             AND {} AND {} ORDER BY n.nspname, c.relname, k.place",
+            matches("n.nspname", &self.schema),
+            matches("c.relname", &self.table)
+        );
+        let rows = connection.query(&query).map_err(self.failed("cannot look for tables"))?;
+        let (mut tables, mut identities): (Vec<Table>, Vec<String>) = (Vec::new(), Vec::new());
+        let mut partitioned = None;
+        for row in rows {
+            let mut row = row.into_iter();
+            let mut text = || row.next().flatten();
+            let (Some(schema), Some(name), Some(kind), Some(identity), Some(oid)) =
+                (text(), text(), text(), text(), text())
+            else {
+                continue;
+            };
+            if kind == "p" {
+                partitioned = Some(format!("{schema}.{name}"));
+                continue;
+            }
+            if tables.last().is_none_or(|last| last.schema != schema || last.name != name) {
+                let oid = oid.parse().unwrap_or_default();
+                tables.push(Table { oid, ..Table::new(schema, name, is_read) });
+                identities.push(identity);
+            }
+            if let (Some(name), Some(kind), Some(table)) = (text(), text(), tables.last_mut()) {
+                let order = match kind.as_str() {
+                    kind if WHOLE_NUMBERS.contains(&kind) => Order::Number,
+                    UUID => Order::Bytes,
+                    _ => Order::Text,
+                };
+                table.key.push(KeyColumn { name, order });
+            }
+        }
+        match (tables.is_empty(), partitioned) {
+            (false, _) => Ok((tables, identities)),
+            (true, Some(name)) => Err(self.fatal(format!(
+                "table {name} is partitioned, and its log is that of its partitions: name them by a pattern in 'table-name'"
+            ))),
+            (true, None) => Err(self.fatal(format!("there is no table {}.{}", self.schema, self.table))),
+        }
+    }
+
+    /// Those of the tables whose changes the log does not have, and whether there is a publication at all.
+    pub(super) fn unpublished(
+        &self,
+        connection: &mut Connection,
+        tables: &[Table],
+    ) -> OperatorResult<(Vec<String>, bool)> {
+        let query = format!(
+            "SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = {0} \
+             UNION ALL SELECT NULL, NULL FROM pg_publication WHERE pubname = {0}",
+            literal(&self.publication)
+        );
+        let published = connection.query(&query).map_err(self.failed("cannot look for the publication"))?;
+        let has = |table: &&Table| {
+            let is_it =
+                |row: &Vec<Option<String>>| *row == [Some(table.schema.clone()), Some(table.name.clone())];
+            published.iter().any(is_it)
+        };
+        let path = |table: &Table| format!("{}.{}", quoted(&table.schema), quoted(&table.name));
+        Ok((tables.iter().filter(|table| !has(table)).map(path).collect(), !published.is_empty()))
+    }
+
+    /// Sees to it that the log has the changes of these tables. Answers whether it had them not.
+    fn publish(
+        &self,
+        connection: &mut Connection,
+        tables: &[Table],
+        with_generated: bool,
+    ) -> OperatorResult<bool> {
+        let options = if with_generated { " WITH (publish_generated_columns = stored)" } else { "" };
+        let (mut is_new, mut attempts) = (false, 0);
+        loop {
+            let (missing, is_there) = self.unpublished(connection, tables)?;
+            if missing.is_empty() {
+                return Ok(is_new);
+            }
+            is_new = true;
+            let name = quoted(&self.publication);
+            let statement = match (is_there, self.create) {
+                (false, Publication::All) => format!("CREATE PUBLICATION {name} FOR ALL TABLES{options}"),
+                (false, _) => format!("CREATE PUBLICATION {name} FOR TABLE {}{options}", missing.join(", ")),
+                (true, _) => format!("ALTER PUBLICATION {name} ADD TABLE {}", missing.join(", ")),
+            };
+            if self.create == Publication::Given {
+                let what = format!("the log does not have the changes of the table. Run {statement}");
+                return Err(self.fatal(what));
+            }
+            let mut other = Connection::open(&self.address).map_err(self.failed("cannot connect"))?;
+            match other.query(&statement) {
+                Ok(_) => tracing::info!("{}: {statement}", self.place()),
+                // Others of the job do the same at the same time: it is there already, or was changed meanwhile.
+                Err(failure) if (failure.is("42710") || failure.is("XX000")) && attempts < 50 => {
+                    attempts += 1;
+                    std::thread::sleep(Duration::from_millis(20));
+                }
+                Err(failure) if failure.may_pass => {
+                    return Err(self.failed("cannot make the publication")(failure));
+                }
+                Err(failure) => {
+                    let said = failure.message;
+                    return Err(self.fatal(format!("{said}. Let somebody who may do it run {statement}")));
+                }
+            }
+        }
+    }
+
+    /// Whether the log can be read on from where a checkpoint has left it.
+    pub(super) fn check(&self, connection: &mut Connection, progress: &mut Progress) -> OperatorResult<()> {
+        let server = self.server(connection)?;
+        self.recognise(&server, progress)?;
+        self.look_for_tables(connection, &mut progress.tables)?;
+        match self.slot(connection)? {
+            None => Err(self.fatal(self.gone("slot '{slot}' is not there any more", None))),
+            Some(slot) if slot.confirmed > progress.next => {
+                let (confirmed, next) = (shown(slot.confirmed), shown(progress.next));
+                let why = format!(
+                    "slot '{{slot}}' was read up to {confirmed} by somebody else, or made anew there, and the job wants to go on from {next}"
+                );
+                Err(self.fatal(self.gone(&why, Some(&slot))))
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// What the database shows now.
+    fn moment(&self, connection: &mut Connection) -> OperatorResult<Moment> {
+        let rows = connection
+            .query("SELECT pg_current_snapshot()")
+            .map_err(self.failed("cannot ask what is shown"))?;
+        one(&rows).and_then(Moment::parse).ok_or_else(|| self.fatal("the server does not say what it shows"))
+    }
+
+    pub(super) fn wait(
+        &self,
+        connection: &mut Connection,
+        is_due: impl Fn(&Moment) -> bool,
+    ) -> OperatorResult<()> {
+        let mut tell_at = Instant::now() + Duration::from_secs(10);
+        while !is_due(&self.moment(connection)?) {
+            if Instant::now() > tell_at {
+                tracing::warn!("{}: waiting for transactions that have begun before the job", self.place());
+                tell_at += Duration::from_secs(60);
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+
+    pub(super) fn end_of_log(&self, connection: &mut Connection) -> OperatorResult<Lsn> {
+        let rows = connection.query("SELECT pg_current_wal_insert_lsn()");
+        let rows = rows.map_err(self.failed("cannot ask for the end of the log"))?;
+        one(&rows).and_then(lsn_of).ok_or_else(|| self.fatal("the server does not say where its log ends"))
+    }
+}
+
+fn no_identity(place: &str) -> String {
+    format!(
+        "{place}: the log does not tell which row is gone. Give it a PRIMARY KEY, or run ALTER TABLE … REPLICA IDENTITY FULL"
+    )
+}
+
+/// The first value of the first row.
+pub(super) fn one(rows: &[Vec<Option<String>>]) -> Option<&str> {
+    rows.first()?.first()?.as_deref()
+}

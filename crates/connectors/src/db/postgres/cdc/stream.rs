@@ -1,0 +1,243 @@
+//! A slot's log as the server sends it, and what it is told in return.
+//!
+//! A server that shuts down waits until whoever follows its log has confirmed all of it, and refuses everybody else meanwhile. A job cannot confirm what
+//! is in no checkpoint yet, and has no checkpoint as long as its sink is away. So it lets go then, and reads on from the slot when the server is back.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use bytes::{Buf, Bytes};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+
+use super::Settings;
+use super::pgoutput::{Lsn, shown};
+use super::setup::one;
+use crate::db::Failure;
+use crate::db::cdc::Wishes;
+use crate::db::postgres::client::{Connection, literal, quoted};
+
+/// How long a slot may be in use by one who has just gone.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The server is told at least this often that somebody listens; it gives up after `wal_sender_timeout`, mostly a minute.
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+/// A server that says nothing for so long, though it was asked, is asked by another connection: it may be busy with a large transaction.
+const SILENCE: Duration = Duration::from_secs(60);
+/// How often it is asked so at most, and how long that may take.
+const LOOK_INTERVAL: Duration = Duration::from_secs(4);
+/// A server that wants to know so often how far was read, though it has nothing more to tell, waits for the end.
+const MAX_ASKED: u32 = 3;
+/// How long to wait for news before looking at what else there is to do.
+const PATIENCE: Duration = Duration::from_millis(100);
+/// What a server answers that shuts down, or has not started yet.
+const SHUTDOWN: [&str; 3] = ["57P01", "57P02", "57P03"];
+/// Seconds from 1970 to 2000.
+const EPOCH_SECONDS: u64 = 946_684_800;
+
+/// What comes of a log.
+pub(super) enum News {
+    /// One of `pgoutput`'s messages.
+    Message(Bytes),
+    /// All of interest before this place was sent.
+    Passed(Lsn),
+}
+
+pub(super) struct Stream<'a> {
+    settings: &'a Settings,
+    wishes: &'a Wishes,
+    connection: Connection,
+    /// How far was read.
+    pub(super) read: Lsn,
+    /// What the server was told last, and when.
+    confirmed: Lsn,
+    told_at: Instant,
+    heard_at: Instant,
+    looked_at: Instant,
+    /// The server's process that sends the log.
+    process: String,
+    /// How often it has asked at which place.
+    asked: (Lsn, u32),
+}
+
+impl<'a> Stream<'a> {
+    pub(super) fn start(settings: &'a Settings, next: Lsn, wishes: &'a Wishes) -> OperatorResult<Self> {
+        let command = format!(
+            "START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', publication_names '{}')",
+            quoted(&settings.slot),
+            shown(next),
+            quoted(&settings.publication).replace('\'', "''")
+        );
+        let (begun, mut is_told) = (Instant::now(), false);
+        loop {
+            let connection = Connection::open_replication(&settings.address);
+            let mut connection = connection.map_err(settings.failed("cannot connect"))?;
+            let process = connection.query("SELECT pg_backend_pid()");
+            let process = process.map_err(settings.failed("cannot follow the log"))?;
+            match connection.follow(&command, PATIENCE) {
+                Ok(()) => {
+                    let now = Instant::now();
+                    return Ok(Self {
+                        settings,
+                        wishes,
+                        connection,
+                        read: next,
+                        confirmed: 0,
+                        told_at: now,
+                        heard_at: now,
+                        looked_at: now,
+                        process: one(&process).unwrap_or_default().to_owned(),
+                        asked: (0, 0),
+                    });
+                }
+                // The one before may have gone without a word.
+                Err(failure) if failure.is("55006") && begun.elapsed() < SLOT_TIMEOUT => {
+                    if !is_told && begun.elapsed() > Duration::from_secs(2) {
+                        is_told = true;
+                        notice::warn(settings.in_use(None));
+                    }
+                    std::thread::sleep(Duration::from_millis(200));
+                }
+                Err(failure) => return Err(settings.stopped(failure)),
+            }
+        }
+    }
+
+    /// What comes next; `None`: nothing for now.
+    pub(super) fn next(&mut self) -> OperatorResult<Option<News>> {
+        let news = self.connection.followed().map_err(|failure| self.settings.stopped(failure))?;
+        self.keep_alive()?;
+        let now = Instant::now();
+        let Some(mut news) = news else {
+            if now - self.heard_at > SILENCE {
+                self.look()?;
+                self.heard_at = now;
+            }
+            return Ok(None);
+        };
+        self.heard_at = now;
+        match (news.first(), news.len()) {
+            (Some(b'w'), 25..) => {
+                news.advance(25);
+                Ok(Some(News::Message(news)))
+            }
+            (Some(b'k'), 18..) => {
+                let place = news[1..9].iter().fold(0, |place, byte| place << 8 | Lsn::from(*byte));
+                if news[17] == 1 {
+                    self.tell(false)?;
+                    self.asked = (place, if self.asked.0 == place { self.asked.1 + 1 } else { 1 });
+                    if self.asked.1 > MAX_ASKED && self.looked_at.elapsed() > LOOK_INTERVAL / 4 {
+                        self.look()?;
+                    }
+                }
+                Ok(Some(News::Passed(place)))
+            }
+            _ => Err(self.settings.fatal("the log is malformed")),
+        }
+    }
+
+    /// Keeps the stream while nobody listens.
+    pub(super) fn hold(&mut self) -> OperatorResult<()> {
+        self.keep_alive()?;
+        let idle = self.heard_at.elapsed().min(self.looked_at.elapsed());
+        if idle > LOOK_INTERVAL { self.look() } else { Ok(()) }
+    }
+
+    /// Asks by another connection whether the server still wants to be followed.
+    fn look(&mut self) -> OperatorResult<()> {
+        self.looked_at = Instant::now();
+        let (settings, mut address) = (self.settings, self.settings.address.clone());
+        address.connect_timeout = address.connect_timeout.min(LOOK_INTERVAL);
+        let query = format!(
+            "SELECT active_pid FROM pg_replication_slots WHERE slot_name = {}",
+            literal(&settings.slot)
+        );
+        let answer = Connection::open(&address).and_then(|mut connection| connection.query(&query));
+        let reason = match answer {
+            Ok(rows) if one(&rows) == Some(&self.process) => return Ok(()),
+            Ok(_) => "the server has ended the stream".to_owned(),
+            Err(failure) if SHUTDOWN.iter().any(|code| failure.is(code)) => {
+                "the server shuts down, and the job lets go of its log until it is back".to_owned()
+            }
+            // It is there, and has too many connections for another one.
+            Err(failure) if failure.code.is_some() => return Ok(()),
+            Err(failure) => failure.message,
+        };
+        Err(OperatorError::recoverable(format!("{}: {reason}", settings.place())))
+    }
+
+    /// Whether [`Stream::next`] has something without waiting.
+    pub(super) fn has_more(&self) -> OperatorResult<bool> {
+        self.connection.has_message().map_err(|failure| self.settings.stopped(failure))
+    }
+
+    /// Tells the server what it has to know now, if there is something.
+    pub(super) fn keep_alive(&mut self) -> OperatorResult<()> {
+        let is_due = self.told_at.elapsed() > STATUS_INTERVAL
+            || self.wishes.confirmed.load(Ordering::Relaxed) > self.confirmed;
+        if is_due { self.tell(true) } else { Ok(()) }
+    }
+
+    /// The same after a time in which nobody listened.
+    pub(super) fn is_back(&mut self) {
+        self.heard_at = Instant::now();
+    }
+
+    /// Tells how far was read, and what is needed no more. `asks`: for an answer.
+    pub(super) fn tell(&mut self, asks: bool) -> OperatorResult<()> {
+        self.confirmed = self.wishes.confirmed.load(Ordering::Relaxed);
+        self.told_at = Instant::now();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = now.saturating_sub(Duration::from_secs(EPOCH_SECONDS)).as_micros() as u64;
+        let mut status = vec![b'r'];
+        for number in [self.read, self.confirmed, self.confirmed, now] {
+            status.extend(number.to_be_bytes());
+        }
+        status.push(u8::from(asks));
+        self.connection.tell(&status).map_err(|failure| self.settings.stopped(failure))
+    }
+}
+
+impl Settings {
+    /// Why the log does not go on, and what to do.
+    fn stopped(&self, failure: Failure) -> OperatorError {
+        if failure.is("42704") {
+            return self.fatal(format!(
+                "cannot follow the log: {}. The slot may be older than the publication. Start the job anew, without its checkpoint or savepoint, and with \
+                 another 'slot.name'",
+                failure.message
+            ));
+        }
+        match failure.is("55006") {
+            true => OperatorError::recoverable(self.in_use(None)),
+            false => self.failed("cannot follow the log")(failure),
+        }
+    }
+
+    /// That somebody else has the slot, and what to do.
+    pub(super) fn in_use(&self, reader: Option<&str>) -> String {
+        let reader = reader.map(str::to_owned).or_else(|| {
+            let mut connection = Connection::open(&self.address).ok()?;
+            self.slot(&mut connection).ok()??.reader
+        });
+        format!(
+            "{}: slot '{}' is read by {}. Each table of each job needs a 'slot.name' of its own: take another one here if that is another job",
+            self.place(),
+            self.slot,
+            reader.as_deref().unwrap_or("somebody else")
+        )
+    }
+
+    /// A connection. A server that starts, or has not shut down yet, will be there in a moment.
+    pub(super) fn connect(&self, wishes: &Wishes) -> OperatorResult<Connection> {
+        let begun = Instant::now();
+        loop {
+            match Connection::open(&self.address) {
+                Err(failure)
+                    if failure.is("57P03") && begun.elapsed() < SLOT_TIMEOUT && !wishes.are_over() =>
+                {
+                    std::thread::sleep(Duration::from_millis(200));
+                }
+                opened => return opened.map_err(self.failed("cannot connect")),
+            }
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Where a server is, who asks, and how: what a JDBC URL says, by the names that PostgreSQL's Java driver has.
+
+use std::time::Duration;
+
+use super::Tls;
+use crate::db::{JdbcUrl, Role};
+
+/// How long to wait for a server that does not answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Tuning of the Java driver for which there is no need here.
+const NEEDLESS: &[&str] = &[
+    "adaptiveFetch",
+    "allowEncodingChanges",
+    "assumeMinServerVersion",
+    "binaryTransfer",
+    "cancelSignalTimeout",
+    "cleanupSavepoints",
+    "databaseMetadataCacheFields",
+    "databaseMetadataCacheFieldsMiB",
+    "defaultRowFetchSize",
+    "disableColumnSanitiser",
+    "hostRecheckSeconds",
+    "loggerFile",
+    "loggerLevel",
+    "logUnclosedConnections",
+    "preferQueryMode",
+    "preparedStatementCacheQueries",
+    "preparedStatementCacheSizeMiB",
+    "prepareThreshold",
+    "receiveBufferSize",
+    "reWriteBatchedInserts",
+    "sendBufferSize",
+    "stringtype",
+];
+
+/// What changes nothing here, though somebody may count on it.
+const WITHOUT_EFFECT: &[&str] = &["autosave", "loadBalanceHosts", "maxResultBuffer", "tcpKeepAlive"];
+
+/// A database.
+#[derive(Clone)]
+pub(crate) struct Address {
+    /// Tried in their order.
+    pub(crate) hosts: Vec<(String, u16)>,
+    /// Which of them is wanted.
+    pub(crate) role: Role,
+    pub(crate) user: String,
+    pub(crate) password: Option<String>,
+    pub(crate) database: String,
+    pub(crate) tls: Tls,
+    pub(crate) connect_timeout: Duration,
+    /// How long a statement may be without an answer; `None`: as long as it takes.
+    pub(crate) answer_timeout: Option<Duration>,
+    /// Settings of the session.
+    pub(crate) settings: Vec<(&'static str, String)>,
+    /// Parameters of the URL that change nothing.
+    pub(crate) ignored: Vec<String>,
+}
+
+impl Address {
+    pub(crate) fn new(host: &str, port: u16, database: &str) -> Self {
+        Self {
+            hosts: vec![(host.to_owned(), port)],
+            role: Role::Any,
+            user: "postgres".into(),
+            password: None,
+            database: database.to_owned(),
+            tls: Tls::default(),
+            connect_timeout: CONNECT_TIMEOUT,
+            answer_timeout: None,
+            settings: vec![("application_name", "streamkeeper".into())],
+            ignored: Vec::new(),
+        }
+    }
+
+    /// From `jdbc:postgresql://HOST:PORT,HOST:PORT/DATABASE?NAME=VALUE&…`.
+    ///
+    /// # Errors
+    /// What is expected instead.
+    pub(crate) fn of_url(url: &str) -> Result<Self, String> {
+        let form = "jdbc:postgresql://HOST:PORT/DATABASE";
+        let rest = url.strip_prefix("jdbc:postgresql:");
+        let rest = rest.ok_or_else(|| format!("{form}, or the same with mysql or mariadb"))?;
+        let url = JdbcUrl::parse(rest, 5432)?;
+        let mut address = Self::new("localhost", 5432, &url.database);
+        (address.hosts, address.password) = (url.hosts, url.password);
+        let mut tls = Vec::new();
+        for (name, value) in url.parameters {
+            match name.as_str() {
+                "ApplicationName" | "application_name" => address.settings[0].1 = value,
+                "currentSchema" => address.settings.push(("search_path", value)),
+                "options" => address.settings.push(("options", value)),
+                "connectTimeout" | "loginTimeout" | "connect_timeout" | "socketTimeout" => {
+                    let seconds = value.parse().map_err(|_| format!("with a number of seconds as {name}"))?;
+                    let timeout = Duration::from_secs(seconds);
+                    match (seconds, name.as_str()) {
+                        // No limit.
+                        (0, _) => {}
+                        (_, "socketTimeout") => address.answer_timeout = Some(timeout),
+                        _ => address.connect_timeout = timeout,
+                    }
+                }
+                "targetServerType" => address.role = Role::of(&value)?,
+                _ if name.starts_with("ssl") => tls.push((name, value)),
+                _ if NEEDLESS.contains(&name.as_str()) => {}
+                _ if WITHOUT_EFFECT.contains(&name.as_str()) => address.ignored.push(name),
+                _ => return Err(format!("{form}: the parameter '{name}' is not supported")),
+            }
+        }
+        address.tls = Tls::new(tls.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
+        // As libpq does, and the Java driver: whoever runs this.
+        address.user = url.user.or_else(|| std::env::var("USER").ok()).unwrap_or(address.user);
+        if address.database.is_empty() {
+            address.database.clone_from(&address.user);
+        }
+        Ok(address)
+    }
+
+    /// For a person.
+    pub(crate) fn place(&self) -> String {
+        let hosts: Vec<String> = self.hosts.iter().map(|(host, port)| format!("{host}:{port}")).collect();
+        format!("{}/{}", hosts.join(","), self.database)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(url: &str) -> Result<(String, String, Option<String>), String> {
+        Address::of_url(url).map(|address| (address.place(), address.user, address.password))
+    }
+
+    #[test]
+    fn urls_are_read_as_the_java_driver_reads_them() {
+        let url = "jdbc:postgresql://a,[::1]:5433/shop?user=al&password=p%26%40&reWriteBatchedInserts=true";
+        assert_eq!(of(url), Ok(("a:5432,::1:5433/shop".into(), "al".into(), Some("p&@".into()))));
+        assert_eq!(
+            of("jdbc:postgresql://al:secret@h:1/db"),
+            Ok(("h:1/db".into(), "al".into(), Some("secret".into())))
+        );
+        assert_eq!(of("jdbc:postgresql:shop?user=al").map(|found| found.0), Ok("localhost:5432/shop".into()));
+        let standby =
+            Address::of_url("jdbc:postgresql://a,b/d?targetServerType=preferSecondary&autosave=never");
+        let standby = standby.map(|address| (address.role, address.ignored));
+        assert_eq!(standby, Ok((Role::PreferSecondary, vec!["autosave".to_owned()])));
+        assert_eq!(of("jdbc:postgresql://h/?user=al").map(|found| found.0), Ok("h:5432/al".into()));
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_url_is_said() {
+        for (url, said) in [
+            ("jdbc:mysql://h/d", "jdbc:postgresql://"),
+            ("jdbc:postgresql://h:x/d", "a port from 1 to 65535"),
+            ("jdbc:postgresql://h/d?user=%zz", "% as %25"),
+            ("jdbc:postgresql://h/d?gssEncMode=require", "'gssEncMode' is not supported"),
+            ("jdbc:postgresql://h/d?sslmode=maybe", "sslmode"),
+        ] {
+            let error = of(url).expect_err(url);
+            assert!(error.contains(said), "{error}");
+        }
+    }
+}

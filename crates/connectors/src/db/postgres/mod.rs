@@ -1,0 +1,4 @@
+//! PostgreSQL: a wire protocol [`client`], and the `postgres-cdc` connector ([`cdc`]).
+
+pub(crate) mod cdc;
+pub(super) mod client;

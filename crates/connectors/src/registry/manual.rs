@@ -1,0 +1,84 @@
+//! Checks the manual's tables of options against the declarations. `UPDATE_EXPECT=1` rewrites them.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use expect_test::expect_file;
+use streamkeeper_formats::declared::{Declared, Kind};
+
+const BEGIN: &str = "<!-- options: ";
+const END: &str = "<!-- end of options -->";
+
+/// What the manual says of a list, each option with `begin` in front of its name.
+fn table(options: &[Declared], begin: &str) -> String {
+    let of_kind = |kind| options.iter().filter(move |option| option.kind == kind);
+    let known: Vec<_> = options.iter().filter(|option| option.has_effect()).collect();
+    let mut lines = String::new();
+    if !known.is_empty() {
+        lines.push_str("| option | default | |\n|---|---|---|\n");
+    }
+    for Declared { name, kind, default, help } in known {
+        let (default, others) = match kind {
+            Kind::OneOf(values) => {
+                let others: Vec<String> = values[1..].iter().map(|value| format!("`{value}`")).collect();
+                let colon = if help.is_empty() { "" } else { ": " };
+                (format!("`{default}`"), format!("or {}{colon}", others.join(", ")))
+            }
+            _ => ((*default).to_owned(), String::new()),
+        };
+        let _ = writeln!(lines, "| `{begin}{name}` | {default} | {others}{help} |");
+    }
+    let without_effect = [
+        (Kind::Ignored, "Accepted with a warning, since they change nothing"),
+        (Kind::Needless, "Accepted, and not needed here"),
+    ];
+    for (kind, what) in without_effect {
+        let names: Vec<String> = of_kind(kind).map(|option| format!("`{begin}{}`", option.name)).collect();
+        let gap = if lines.is_empty() { "" } else { "\n" };
+        if !names.is_empty() {
+            let _ = writeln!(lines, "{gap}{what}: {}.", names.join(", "));
+        }
+    }
+    lines
+}
+
+/// `<!-- options: kafka 2 -->` stands before the second list of `kafka`.
+#[test]
+fn the_manual_has_all_options() {
+    let mut lists: Vec<(String, String, &[Declared])> = Vec::new();
+    let connectors = super::BUILT_IN.iter().map(|known| (known.name, String::new(), known.options));
+    let formats = streamkeeper_formats::format::FORMATS
+        .iter()
+        .map(|known| (known.name, format!("{}.", known.name), known.options));
+    let models = ("openai", String::new(), crate::openai::OPTIONS);
+    for (name, begin, options) in connectors.chain(formats).chain([models]) {
+        for (at, list) in options.iter().enumerate() {
+            let marker = if at == 0 { name.to_owned() } else { format!("{name} {}", at + 1) };
+            lists.push((marker, begin.clone(), list));
+        }
+    }
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let mut told: Vec<*const Declared> = Vec::new();
+    let files = std::fs::read_dir(docs).expect("the manual").map(|file| file.expect("a file").path());
+    for page in files.filter(|file| file.extension().is_some_and(|end| end == "md")) {
+        let old = std::fs::read_to_string(&page).expect("a page of the manual");
+        let mut new = String::new();
+        let mut parts = old.split(BEGIN);
+        new.push_str(parts.next().unwrap_or_default());
+        for part in parts {
+            let (marker, rest) = part.split_once(" -->\n").expect("the end of a marker");
+            let (_, rest) = rest.split_once(END).expect("the end of the options");
+            let (_, begin, list) =
+                lists.iter().find(|(name, ..)| name == marker).unwrap_or_else(|| panic!("no list {marker}"));
+            told.push(list.as_ptr());
+            let _ = write!(new, "{BEGIN}{marker} -->\n{}{END}{rest}", table(list, begin));
+        }
+        expect_file![page].assert_eq(&new);
+    }
+    let missing: Vec<&str> = lists
+        .iter()
+        .filter(|(_, _, list)| !list.is_empty() && !told.contains(&list.as_ptr()))
+        .map(|(name, ..)| name.as_str())
+        .collect();
+    assert!(missing.is_empty(), "the manual lacks the options of {missing:?}");
+}

@@ -1,0 +1,165 @@
+//! The list of all connectors: those that are built in, and those that a program has registered.
+
+use std::sync::{PoisonError, RwLock};
+
+use streamkeeper_dataflow::config::secret::declare;
+use streamkeeper_formats::declared::{Declared, Kind};
+use streamkeeper_formats::format::{FORMATS, NamedFormat};
+use streamkeeper_types::ConnectorError;
+
+use crate::api::connector::{Connector, Lookup};
+use crate::{blackhole, datagen, elasticsearch, faker, filesystem, print, zookeeper};
+
+/// Those that every program has, by name.
+pub(crate) const BUILT_IN: &[&Connector] = &[
+    &blackhole::CONNECTOR,
+    &datagen::CONNECTOR,
+    &elasticsearch::named("elasticsearch-6"),
+    &elasticsearch::named("elasticsearch-7"),
+    &elasticsearch::named("elasticsearch-8"),
+    &faker::CONNECTOR,
+    &filesystem::CONNECTOR,
+    #[cfg(feature = "iceberg")]
+    &crate::iceberg::CONNECTOR,
+    #[cfg(feature = "db")]
+    &crate::db::jdbc::CONNECTOR,
+    #[cfg(feature = "kafka")]
+    &crate::kafka::CONNECTOR,
+    #[cfg(feature = "db")]
+    &crate::db::mysql::cdc::CONNECTOR,
+    &elasticsearch::named("opensearch"),
+    &elasticsearch::named("opensearch-2"),
+    #[cfg(feature = "db")]
+    &crate::db::postgres::cdc::CONNECTOR,
+    &print::CONNECTOR,
+    #[cfg(feature = "kafka")]
+    &crate::kafka::UPSERT_CONNECTOR,
+    &zookeeper::CONNECTOR,
+];
+
+/// The built-in connectors that a build may leave out, each with the Cargo feature that includes it.
+const OPTIONAL: [(&str, &str); 6] = [
+    ("iceberg", "iceberg"),
+    ("jdbc", "db"),
+    ("kafka", "kafka"),
+    ("mysql-cdc", "db"),
+    ("postgres-cdc", "db"),
+    ("upsert-kafka", "kafka"),
+];
+
+static REGISTERED: RwLock<Vec<&'static Connector>> = RwLock::new(Vec::new());
+
+/// Makes a connector known to this process, before tables are made that name it. On a cluster the program itself has to run.
+///
+/// # Errors
+/// When there is one of that name.
+pub fn register(connector: &'static Connector) -> Result<(), ConnectorError> {
+    let mut registered = REGISTERED.write().unwrap_or_else(PoisonError::into_inner);
+    if BUILT_IN.iter().chain(registered.iter()).any(|known| known.name == connector.name) {
+        return Err(ConnectorError::invalid(format!("there is a connector '{}' already", connector.name)));
+    }
+    let options = connector.options.iter().copied().flatten();
+    options.filter(|option| option.kind == Kind::Secret).for_each(|option| declare(option.name));
+    registered.push(connector);
+    Ok(())
+}
+
+fn all() -> impl Iterator<Item = &'static Connector> {
+    let registered = REGISTERED.read().unwrap_or_else(PoisonError::into_inner).clone();
+    BUILT_IN.iter().copied().chain(registered)
+}
+
+/// What may stand in the `WITH` clause of a table: the options of the connector of that name, and of all formats; of no name, those of all.
+pub fn options(connector: Option<&str>) -> Vec<(String, Kind)> {
+    let connectors = all().filter(|known| connector.is_none_or(|name| known.name == name));
+    let own = connectors
+        .flat_map(|known| known.options.iter().copied().flatten().map(|o| (o.name.to_owned(), o.kind)));
+    let of_formats = FORMATS.iter().flat_map(|format| {
+        format.options.iter().copied().flatten().map(|o| (format!("{}.{}", format.name, o.name), o.kind))
+    });
+    own.chain(of_formats).collect()
+}
+
+/// The names of all connectors and of all formats.
+pub fn all_names() -> (Vec<&'static str>, Vec<&'static str>) {
+    (all().map(|connector| connector.name).collect(), FORMATS.iter().map(|format| format.name).collect())
+}
+
+/// A connector or a format, for people who write tables.
+#[derive(Debug, Clone)]
+pub struct Described {
+    /// Its name in a `WITH` clause.
+    pub name: &'static str,
+    /// What can be done with its tables: `scan`, `lookup`, `sink`; of a format nothing.
+    pub can: Vec<&'static str>,
+    /// What may stand beside it, but for options that change nothing. Those of a format have its name and a dot before theirs.
+    pub options: Vec<&'static Declared>,
+}
+
+/// All connectors, and all formats.
+pub fn describe() -> (Vec<Described>, Vec<Described>) {
+    let known = |lists: &'static [&'static [Declared]]| {
+        lists.iter().copied().flatten().filter(|option| option.has_effect()).collect()
+    };
+    let connector = |connector: &'static Connector| {
+        let can = [
+            ("scan", connector.source.is_some()),
+            ("lookup", !matches!(connector.lookup, Lookup::No)),
+            ("sink", connector.sink.is_some()),
+        ];
+        let can = can.into_iter().filter(|(_, can)| *can).map(|(what, _)| what).collect();
+        Described { name: connector.name, can, options: known(connector.options) }
+    };
+    let format = |format: &'static NamedFormat| Described {
+        name: format.name,
+        can: Vec::new(),
+        options: known(format.options),
+    };
+    (all().map(connector).collect(), FORMATS.iter().map(format).collect())
+}
+
+/// The connector of that name.
+pub(crate) fn find(name: &str) -> Option<&'static Connector> {
+    all().find(|connector| connector.name == name)
+}
+
+/// The Cargo feature that includes the connector of this name, if it is optional.
+pub(crate) fn feature_of(name: &str) -> Option<&'static str> {
+    OPTIONAL.iter().find(|(connector, _)| *connector == name).map(|(_, feature)| *feature)
+}
+
+/// The error for a connector or catalog type that this build leaves out.
+pub(crate) fn feature_disabled(what: std::fmt::Arguments<'_>, feature: &str) -> ConnectorError {
+    ConnectorError::invalid(format!(
+        "{what} is not included in this build: rebuild with the Cargo feature `{feature}`"
+    ))
+}
+
+/// The names of those that can do something, for messages.
+pub(crate) fn names(can: fn(&Connector) -> bool, shown: fn(&str) -> String) -> String {
+    let names: Vec<String> =
+        all().filter(|connector| can(connector)).map(|connector| shown(connector.name)).collect();
+    names.join(", ")
+}
+
+#[cfg(all(test, feature = "db", feature = "iceberg", feature = "kafka"))]
+mod manual;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connector_of_ones_own_is_found_and_takes_no_others_name() {
+        static MINE: Connector = Connector::new("mine");
+        assert!(find("mine").is_none());
+        register(&MINE).expect("a new name");
+        assert_eq!(find("mine").map(|connector| connector.name), Some("mine"));
+        assert!(names(|_| true, str::to_owned).ends_with(", zookeeper, mine"));
+        static PRINT: Connector = Connector::new("print");
+        for taken in [&MINE, &PRINT] {
+            let error = register(taken).expect_err("it is taken").to_string();
+            assert_eq!(error, format!("there is a connector '{}' already", taken.name));
+        }
+    }
+}

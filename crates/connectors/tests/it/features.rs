@@ -1,0 +1,45 @@
+//! An optional connector, catalog or format is either included, or fails with the name of its Cargo feature.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use streamkeeper_connectors::table::{TableDescriptor, sink_accepts};
+use streamkeeper_connectors::{ConnectorError, catalog};
+use streamkeeper_formats::encode::{RowEncoder, TextForm};
+
+fn asks_for<T>(result: Result<T, ConnectorError>, feature: &str) -> bool {
+    result.is_err_and(|error| error.to_string().contains(&format!("Cargo feature `{feature}`")))
+}
+
+#[test]
+fn a_disabled_connector_names_its_feature() {
+    for (connector, feature, is_enabled) in [
+        ("jdbc", "db", cfg!(feature = "db")),
+        ("mysql-cdc", "db", cfg!(feature = "db")),
+        ("postgres-cdc", "db", cfg!(feature = "db")),
+        ("iceberg", "iceberg", cfg!(feature = "iceberg")),
+        ("kafka", "kafka", cfg!(feature = "kafka")),
+        ("upsert-kafka", "kafka", cfg!(feature = "kafka")),
+    ] {
+        let options = BTreeMap::from([("connector".to_owned(), connector.to_owned())]);
+        let table = TableDescriptor { options, ..TableDescriptor::default() };
+        assert_eq!(asks_for(sink_accepts(&table), feature), !is_enabled, "{connector}");
+    }
+}
+
+#[test]
+fn a_disabled_catalog_names_its_feature() {
+    for (kind, feature, is_enabled) in
+        [("jdbc", "db", cfg!(feature = "db")), ("iceberg", "iceberg", cfg!(feature = "iceberg"))]
+    {
+        // Without its required options, an enabled catalog fails before it connects.
+        let options = BTreeMap::from([("type".to_owned(), kind.to_owned())]);
+        assert_eq!(asks_for(catalog::open("c", &options, Path::new("")), feature), !is_enabled, "{kind}");
+    }
+}
+
+#[test]
+fn a_disabled_workbook_encoder_names_its_feature() {
+    let is_enabled = cfg!(feature = "xlsx");
+    assert_eq!(asks_for(RowEncoder::new(TextForm::Workbook, &[]), "xlsx"), !is_enabled);
+}

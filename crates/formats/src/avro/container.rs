@@ -1,0 +1,306 @@
+//! Avro's files, value by value: for documents such as Iceberg's manifests, and not for the rows of a table.
+//!
+//! Invariant: whatever a file claims, reading it takes no more than its limits.
+
+use std::io::{Read, Write};
+
+use super::schema::{Names, Schema, Written};
+
+const MAGIC: &[u8] = b"Obj\x01";
+const SYNC_BYTES: usize = 16;
+/// Of a block, when it is not compressed.
+const MAX_BLOCK_BYTES: usize = 256 << 20;
+/// A block that is written ends at this size.
+const BLOCK_BYTES: usize = 64 << 10;
+/// Values within one record, and within each other.
+const MAX_VALUES: usize = 4 << 20;
+const MAX_DEPTH: usize = 32;
+
+/// A value. Texts are bytes, and the fields of a record have the names of its schema.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Datum<'s> {
+    Null,
+    Boolean(bool),
+    Long(i64),
+    Double(f64),
+    Bytes(Vec<u8>),
+    Array(Vec<Datum<'s>>),
+    Record(Vec<(&'s str, Datum<'s>)>),
+}
+
+impl<'s> Datum<'s> {
+    /// A field of a record; NULL if there is none.
+    pub fn get(&self, name: &str) -> &Self {
+        let fields = if let Self::Record(fields) = self { fields.as_slice() } else { &[] };
+        fields.iter().find(|(known, _)| *known == name).map_or(&Datum::Null, |(_, value)| value)
+    }
+
+    pub fn long(&self) -> Option<i64> {
+        if let Self::Long(value) = self { Some(*value) } else { None }
+    }
+
+    pub fn bytes(&self) -> Option<&[u8]> {
+        if let Self::Bytes(value) = self { Some(value) } else { None }
+    }
+
+    pub fn text(&self) -> Option<&str> {
+        std::str::from_utf8(self.bytes()?).ok()
+    }
+
+    pub fn items(&self) -> Option<&[Datum<'s>]> {
+        if let Self::Array(items) = self { Some(items) } else { None }
+    }
+}
+
+struct Input<'a>(&'a [u8]);
+
+impl<'a> Input<'a> {
+    fn take(&mut self, length: usize) -> Result<&'a [u8], String> {
+        self.0.split_off(..length).ok_or_else(|| "it is cut".to_owned())
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], String> {
+        self.take(N)?.try_into().map_err(|_| "it is cut".to_owned())
+    }
+
+    fn long(&mut self) -> Result<i64, String> {
+        let mut value = 0u64;
+        for shift in (0..64).step_by(7) {
+            let [byte] = self.array()?;
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok((value >> 1) as i64 ^ -((value & 1) as i64));
+            }
+        }
+        Err("a number is too long".to_owned())
+    }
+
+    fn length(&mut self) -> Result<usize, String> {
+        usize::try_from(self.long()?).map_err(|_| "a length is negative".to_owned())
+    }
+
+    fn bytes(&mut self) -> Result<&'a [u8], String> {
+        let length = self.length()?;
+        self.take(length)
+    }
+
+    /// The items of an array or a map, which come in blocks.
+    fn each(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
+        loop {
+            let count = self.long()?;
+            match count {
+                0 => return Ok(()),
+                ..0 => drop(self.long()?),
+                _ => {}
+            }
+            (0..count.unsigned_abs()).try_for_each(|_| item(self))?;
+        }
+    }
+
+    /// `left`: how many more values there may be.
+    fn datum<'s>(
+        &mut self,
+        (written, schema): (&'s Written, &'s Schema),
+        depth: usize,
+        left: &mut usize,
+    ) -> Result<Datum<'s>, String> {
+        *left = left.checked_sub(1).filter(|_| depth < MAX_DEPTH).ok_or("a record is too large")?;
+        let mut inner = |input: &mut Self, schema| input.datum((written, schema), depth + 1, left);
+        Ok(match written.resolve(schema) {
+            Schema::Null | Schema::Named(_) => Datum::Null,
+            Schema::Boolean => Datum::Boolean(self.array()? != [0]),
+            Schema::Int(_) | Schema::Long(_) | Schema::Enum(_) => Datum::Long(self.long()?),
+            Schema::Float => Datum::Double(f32::from_le_bytes(self.array()?).into()),
+            Schema::Double => Datum::Double(f64::from_le_bytes(self.array()?)),
+            Schema::Bytes(_) | Schema::Text => Datum::Bytes(self.bytes()?.to_vec()),
+            Schema::Fixed(length, _) => Datum::Bytes(self.take(*length)?.to_vec()),
+            Schema::Union(branches) => {
+                let branch = branches.get(self.length()?).ok_or("a union has no such branch")?;
+                inner(self, branch)?
+            }
+            Schema::Array(item) => {
+                let mut items = Vec::new();
+                self.each(|input| inner(input, item).map(|item| items.push(item)))?;
+                Datum::Array(items)
+            }
+            Schema::Map(value) => {
+                let mut entries = Vec::new();
+                self.each(|input| {
+                    let key = Datum::Bytes(input.bytes()?.to_vec());
+                    entries.push(Datum::Record(vec![("key", key), ("value", inner(input, value)?)]));
+                    Ok(())
+                })?;
+                Datum::Array(entries)
+            }
+            Schema::Record(fields) => {
+                let fields = fields.iter().map(|(name, schema)| Ok((name.as_str(), inner(self, schema)?)));
+                Datum::Record(fields.collect::<Result<_, String>>()?)
+            }
+        })
+    }
+}
+
+/// Gives each record of a file to `take`.
+pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>) -> Result<(), String> {
+    let mut input = Input(file.strip_prefix(MAGIC).ok_or("it is no file of Avro")?);
+    let (mut schema, mut codec) = (&b""[..], &b"null"[..]);
+    input.each(|input| {
+        match (input.bytes()?, input.bytes()?) {
+            (b"avro.schema", value) => schema = value,
+            (b"avro.codec", value) => codec = value,
+            _ => {}
+        }
+        Ok(())
+    })?;
+    let written = Written::parse(&String::from_utf8_lossy(schema), Names::default())?;
+    let sync = input.take(SYNC_BYTES)?;
+    while !input.0.is_empty() {
+        let count = input.length()?;
+        let block = decompressed(codec, input.bytes()?)?;
+        if input.take(SYNC_BYTES)? != sync || count > block.len() {
+            return Err("a block is damaged".to_owned());
+        }
+        let mut records = Input(&block);
+        for _ in 0..count {
+            take(&records.datum((&written, &written.root), 0, &mut { MAX_VALUES })?)?;
+        }
+    }
+    Ok(())
+}
+
+fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String> {
+    let damaged = |error: &dyn std::fmt::Display| format!("a block is damaged: {error}");
+    let too_long = || format!("a block has more than {MAX_BLOCK_BYTES} bytes");
+    let reader: Box<dyn Read> = match codec {
+        b"null" => Box::new(block),
+        b"deflate" => Box::new(flate2::read::DeflateDecoder::new(block)),
+        b"zstandard" => Box::new(ruzstd::decoding::StreamingDecoder::new(block).map_err(|e| damaged(&e))?),
+        b"snappy" => {
+            let (block, sum) = block.split_last_chunk().ok_or("it is cut")?;
+            if snap::raw::decompress_len(block).map_err(|e| damaged(&e))? > MAX_BLOCK_BYTES {
+                return Err(too_long());
+            }
+            let plain = snap::raw::Decoder::new().decompress_vec(block).map_err(|e| damaged(&e))?;
+            let is_sound = crc32fast::hash(&plain).to_be_bytes() == *sum;
+            return if is_sound { Ok(plain) } else { Err(damaged(&"its checksum is wrong")) };
+        }
+        other => {
+            let other = String::from_utf8_lossy(other);
+            return Err(format!("it is compressed with {other}; deflate, snappy and zstandard can be read"));
+        }
+    };
+    let mut plain = Vec::new();
+    reader.take(MAX_BLOCK_BYTES as u64 + 1).read_to_end(&mut plain).map_err(|e| damaged(&e))?;
+    if plain.len() > MAX_BLOCK_BYTES { Err(too_long()) } else { Ok(plain) }
+}
+
+/// A file of these records. Fields that they lack are NULL.
+pub fn write<'s>(
+    schema: &str,
+    metadata: &[(&str, String)],
+    records: impl Iterator<Item = Datum<'s>>,
+) -> Result<Vec<u8>, String> {
+    let written = Written::parse(schema, Names::default())?;
+    let mut file = MAGIC.to_vec();
+    put_long(metadata.len() as i64 + 2, &mut file);
+    let own = [("avro.schema", schema), ("avro.codec", "deflate")];
+    for (key, value) in metadata.iter().map(|(key, value)| (*key, value.as_str())).chain(own) {
+        put_bytes(key.as_bytes(), &mut file);
+        put_bytes(value.as_bytes(), &mut file);
+    }
+    file.push(0);
+    let sync = xxhash_rust::xxh3::xxh3_128(&file).to_le_bytes();
+    file.extend(sync);
+    let (mut records, mut block, mut count) = (records.peekable(), Vec::new(), 0);
+    while let Some(record) = records.next() {
+        put(&record, (&written, &written.root), &mut block)?;
+        count += 1;
+        if block.len() >= BLOCK_BYTES || records.peek().is_none() {
+            let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::fast());
+            let packed = encoder.write_all(&block).and_then(|()| encoder.finish());
+            put_long(std::mem::take(&mut count), &mut file);
+            put_bytes(&packed.map_err(|error| error.to_string())?, &mut file);
+            file.extend(sync);
+            block.clear();
+        }
+    }
+    Ok(file)
+}
+
+fn put_long(value: i64, out: &mut Vec<u8>) {
+    let mut value = ((value << 1) ^ (value >> 63)) as u64;
+    while value >= 0x80 {
+        out.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    out.push(value as u8);
+}
+
+fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    put_long(bytes.len() as i64, out);
+    out.extend_from_slice(bytes);
+}
+
+fn put(datum: &Datum<'_>, (written, schema): (&Written, &Schema), out: &mut Vec<u8>) -> Result<(), String> {
+    match (written.resolve(schema), datum) {
+        (Schema::Null, Datum::Null) => {}
+        (Schema::Boolean, Datum::Boolean(value)) => out.push(u8::from(*value)),
+        (Schema::Int(_) | Schema::Long(_), Datum::Long(value)) => put_long(*value, out),
+        (Schema::Float, Datum::Double(value)) => out.extend((*value as f32).to_le_bytes()),
+        (Schema::Double, Datum::Double(value)) => out.extend(value.to_le_bytes()),
+        (Schema::Bytes(_) | Schema::Text, Datum::Bytes(bytes)) => put_bytes(bytes, out),
+        (Schema::Fixed(length, _), Datum::Bytes(bytes)) if bytes.len() == *length => out.extend(bytes),
+        (Schema::Union(branches), _) => {
+            let at = branches.iter().position(|branch| (*branch == Schema::Null) == (*datum == Datum::Null));
+            let at = at.ok_or("a union has no branch for a value")?;
+            put_long(at as i64, out);
+            put(datum, (written, &branches[at]), out)?;
+        }
+        (Schema::Array(item), Datum::Array(items)) => {
+            if !items.is_empty() {
+                put_long(items.len() as i64, out);
+            }
+            items.iter().try_for_each(|datum| put(datum, (written, item), out))?;
+            out.push(0);
+        }
+        (Schema::Record(fields), Datum::Record(_)) => {
+            for (name, schema) in fields {
+                put(datum.get(name), (written, schema), out).map_err(|why| format!("{name}: {why}"))?;
+            }
+        }
+        _ => return Err("the value is missing, or of another type".to_owned()),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_written_is_read_and_no_damage_makes_it_panic() {
+        let schema = r#"{"type": "record", "name": "r", "fields": [{"name": "a", "type": ["null", "long"]},
+            {"name": "b", "type": {"type": "array", "items": "string"}}]}"#;
+        let record = |at: i64| {
+            let a = if at % 2 == 0 { Datum::Null } else { Datum::Long(i64::MIN / at) };
+            Datum::Record(vec![("a", a), ("b", Datum::Array(vec![Datum::Bytes(vec![b'x'; 999]); 9]))])
+        };
+        let file = write(schema, &[], (0..20).map(record)).expect("written");
+        let mut count = 0;
+        let check = |found: &Datum<'_>| {
+            assert_eq!(format!("{found:?}"), format!("{:?}", record(count)));
+            count += 1;
+            Ok(())
+        };
+        assert_eq!(read(&file, check), Ok(()));
+        assert_eq!(count, 20);
+        assert!(read(&file[..file.len() - 1], |_| Ok(())).is_err());
+        let small = write(schema, &[], (1..2).map(record)).expect("written");
+        let refused = (0..small.len()).filter(|at| {
+            let mut damaged = small.clone();
+            damaged[*at] ^= 0xff;
+            read(&damaged, |_| Ok(())).is_err()
+        });
+        assert!(refused.count() > small.len() / 2);
+    }
+}

@@ -1,0 +1,328 @@
+//! Records into columns, by the schema that wrote them. Fields are found by their names; others are passed over.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
+
+use super::AvroOptions;
+use super::schema::{Schema, Written};
+use crate::codec::{Decoder, RecordError, Unreadable, projected_schema};
+use crate::column::Column;
+use crate::units::{mismatch, push_decimal, push_integer};
+
+/// Values within each other, at most: a type may hold itself.
+const MAX_DEPTH: usize = 1000;
+
+pub(crate) struct AvroDecoder {
+    options: AvroOptions,
+    fields: Vec<Field>,
+    /// `None` is skipped.
+    columns: Vec<Option<Column>>,
+    projection: Vec<usize>,
+    schema: SchemaRef,
+    /// Schemas of messages by their numbers; that of the table's own columns is 0.
+    known: HashMap<u32, Arc<Written>>,
+    rows: usize,
+}
+
+impl AvroDecoder {
+    pub(crate) fn new(options: AvroOptions, columns: &[Field], projection: &[usize]) -> Self {
+        let known = Schema::of_columns(columns).ok().filter(|_| options.registry.is_none());
+        let column =
+            |(i, column): (usize, &Field)| projection.contains(&i).then(|| Column::new(&column.data_type));
+        Self {
+            options,
+            fields: columns.to_vec(),
+            columns: columns.iter().enumerate().map(column).collect(),
+            projection: projection.to_vec(),
+            schema: projected_schema(columns, projection),
+            known: known.map(|root| (0, Arc::new(Written { root, named: Vec::new() }))).into_iter().collect(),
+            rows: 0,
+        }
+    }
+
+    /// The number of a message's schema, and what is behind it.
+    fn schema<'a>(&self, bytes: &'a [u8]) -> Result<(u32, &'a [u8]), String> {
+        if self.options.registry.is_none() {
+            return Ok((0, bytes));
+        }
+        match bytes.split_first_chunk::<5>() {
+            Some(([0, number @ ..], rest)) => Ok((u32::from_be_bytes(*number), rest)),
+            _ => Err(
+                "it does not begin with a zero and the number of a schema, as 'avro-confluent' messages do"
+                    .into(),
+            ),
+        }
+    }
+
+    fn record(&mut self, bytes: &[u8]) -> Result<(), String> {
+        let (id, bytes) = self.schema(bytes)?;
+        let Some(written) = self.known.get(&id).cloned() else {
+            return Err("its schema is not known".into());
+        };
+        let Schema::Record(fields) = written.resolve(&written.root) else {
+            return Err("its schema is no record".into());
+        };
+        let input = &mut Input { bytes, written: &written, depth: 0 };
+        for (name, schema) in fields {
+            let at = self.fields.iter().position(|field| field.name == *name);
+            input
+                .read(schema, at.and_then(|at| self.columns[at].as_mut()))
+                .map_err(|e| format!("field `{name}`: {e}"))?;
+        }
+        for column in self.columns.iter_mut().flatten().filter(|column| column.len() == self.rows) {
+            column.push_null();
+        }
+        if !input.bytes.is_empty() {
+            return Err(format!(
+                "{} bytes are left behind it: it was written with another schema",
+                input.bytes.len()
+            ));
+        }
+        Ok(())
+    }
+}
+
+struct Input<'a> {
+    bytes: &'a [u8],
+    written: &'a Written,
+    /// Of the value that is read.
+    depth: usize,
+}
+
+impl<'a> Input<'a> {
+    fn take(&mut self, count: usize) -> Result<&'a [u8], String> {
+        let (taken, rest) = self.bytes.split_at_checked(count).ok_or("it ends too early")?;
+        self.bytes = rest;
+        Ok(taken)
+    }
+
+    fn long(&mut self) -> Result<i64, String> {
+        let (mut value, mut shift) = (0u64, 0);
+        loop {
+            let byte = self.take(1)?[0];
+            value |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok((value >> 1) as i64 ^ -((value & 1) as i64));
+            }
+            shift += 7;
+            if shift > 63 {
+                return Err("a number has too many bytes".into());
+            }
+        }
+    }
+
+    fn bytes(&mut self) -> Result<&'a [u8], String> {
+        let length = usize::try_from(self.long()?).map_err(|_| "a length is negative")?;
+        self.take(length)
+    }
+
+    /// The items of an array or a map.
+    fn blocks(&mut self, mut item: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
+        loop {
+            let count = self.long()?;
+            if count < 0 {
+                // How many bytes follow.
+                self.long()?;
+            }
+            // So that the work is bounded by what was sent. Only arrays of nothing but NULL have more items than bytes.
+            if count.unsigned_abs() > self.bytes.len() as u64 {
+                let (items, bytes) = (count.unsigned_abs(), self.bytes.len());
+                return Err(format!("an array has {items} items in {bytes} bytes"));
+            }
+            if count == 0 {
+                return Ok(());
+            }
+            (0..count.unsigned_abs()).try_for_each(|_| item(self))?;
+        }
+    }
+
+    /// As [`Input::read`], of a value that is in another one.
+    fn within(&mut self, schema: &Schema, column: Option<&mut Column>) -> Result<(), String> {
+        if self.depth == MAX_DEPTH {
+            return Err(format!("it has more than {MAX_DEPTH} values within each other"));
+        }
+        self.depth += 1;
+        self.read(schema, column)?;
+        self.depth -= 1;
+        Ok(())
+    }
+
+    /// Reads a value into a column; `None` passes it over.
+    fn read(&mut self, schema: &Schema, column: Option<&mut Column>) -> Result<(), String> {
+        match schema {
+            Schema::Union(branches) => {
+                let branch = usize::try_from(self.long()?).ok().and_then(|at| branches.get(at));
+                return self.within(branch.ok_or("a union has no such branch")?, column);
+            }
+            Schema::Named(_) => return self.within(self.written.resolve(schema), column),
+            Schema::Null => column.into_iter().for_each(Column::push_null),
+            Schema::Boolean => {
+                let value = self.take(1)?[0] != 0;
+                match column {
+                    None => {}
+                    Some(Column::Boolean(c)) => c.values.push(value),
+                    Some(_) => return Err(mismatch("a boolean")),
+                }
+            }
+            Schema::Int(ticks) | Schema::Long(ticks) => {
+                let value = self.long()?;
+                return column.map_or(Ok(()), |column| push_integer(column, value, *ticks));
+            }
+            Schema::Float => {
+                let value = self.take(4)?.try_into().map(f32::from_le_bytes).unwrap_or_default();
+                match column {
+                    None => {}
+                    Some(Column::Float(c)) => c.values.push(value),
+                    Some(Column::Double(c)) => c.values.push(value.into()),
+                    Some(_) => return Err(mismatch("a float")),
+                }
+            }
+            Schema::Double => {
+                let value = self.take(8)?.try_into().map(f64::from_le_bytes).unwrap_or_default();
+                match column {
+                    None => {}
+                    Some(Column::Double(c)) => c.values.push(value),
+                    Some(_) => return Err(mismatch("a double")),
+                }
+            }
+            Schema::Text => push_bytes(column, self.bytes()?, None)?,
+            Schema::Bytes(scale) => push_bytes(column, self.bytes()?, *scale)?,
+            Schema::Fixed(size, scale) => push_bytes(column, self.take(*size)?, *scale)?,
+            Schema::Enum(symbols) => {
+                let symbol = usize::try_from(self.long()?).ok().and_then(|at| symbols.get(at));
+                push_bytes(column, symbol.ok_or("an enum has no such symbol")?.as_bytes(), None)?;
+            }
+            Schema::Array(items) => match column {
+                None => self.blocks(|input| input.within(items, None))?,
+                Some(column) => {
+                    let Column::List { item, .. } = column else { return Err(mismatch("an array")) };
+                    self.blocks(|input| input.within(items, Some(item)))?;
+                    column.close_row();
+                }
+            },
+            Schema::Map(values) => match column {
+                None => self.blocks(|input| input.bytes().and_then(|_| input.within(values, None)))?,
+                Some(column) => {
+                    let Column::Map { key, value, .. } = column else { return Err(mismatch("a map")) };
+                    self.blocks(|input| {
+                        push_bytes(Some(key), input.bytes()?, None)?;
+                        input.within(values, Some(value))
+                    })?;
+                    column.close_row();
+                }
+            },
+            Schema::Record(written) => match column {
+                None => written.iter().try_for_each(|(_, schema)| self.within(schema, None))?,
+                Some(column) => {
+                    let Column::Row { len, names, fields, .. } = column else {
+                        return Err(mismatch("a record"));
+                    };
+                    for (name, schema) in written {
+                        let at = names.iter().position(|known| known == name);
+                        self.within(schema, at.map(|at| &mut fields[at]))?;
+                    }
+                    fields.iter_mut().filter(|field| field.len() == *len).for_each(Column::push_null);
+                    column.close_row();
+                }
+            },
+        }
+        Ok(())
+    }
+}
+
+fn push_bytes(column: Option<&mut Column>, bytes: &[u8], scale: Option<u8>) -> Result<(), String> {
+    match column {
+        None => {}
+        Some(Column::Text(c)) => {
+            std::str::from_utf8(bytes).map_err(|_| "it is no UTF-8")?;
+            c.push(bytes);
+        }
+        Some(Column::Binary(c)) => c.push(bytes),
+        Some(column @ Column::Decimal { .. }) => push_decimal(column, bytes, scale.unwrap_or(0).into())?,
+        Some(_) => return Err(mismatch("text or bytes")),
+    }
+    Ok(())
+}
+
+impl Decoder for AvroDecoder {
+    /// Asks the registry for a schema that is new.
+    fn prepare(&mut self, document: &[u8]) -> Result<(), Unreadable> {
+        let (Some(registry), Ok((id, _))) = (&self.options.registry, self.schema(document)) else {
+            return Ok(());
+        };
+        if let Entry::Vacant(unknown) = self.known.entry(id) {
+            unknown.insert(Arc::new(registry.schema(id)?));
+        }
+        Ok(())
+    }
+
+    /// The bytes are one record.
+    fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
+        match self.record(bytes) {
+            Ok(()) => {
+                self.rows += 1;
+                Ok(bytes.len())
+            }
+            Err(reason) => {
+                self.take_back(self.rows);
+                Err(RecordError { offset: 0, end: bytes.len(), reason })
+            }
+        }
+    }
+
+    fn rows(&self) -> usize {
+        self.rows
+    }
+
+    fn take_back(&mut self, rows: usize) {
+        self.rows = rows;
+        self.columns.iter_mut().flatten().for_each(|column| column.truncate(rows));
+    }
+
+    fn num_bytes(&self) -> usize {
+        self.columns.iter().flatten().map(Column::num_bytes).sum()
+    }
+
+    fn finish(&mut self) -> OperatorResult<RecordBatch> {
+        let mut arrays: Vec<Option<ArrayRef>> = Vec::with_capacity(self.columns.len());
+        for (column, field) in self.columns.iter_mut().zip(&self.fields) {
+            let array = column.as_mut().map(Column::finish).transpose();
+            arrays.push(array.map_err(|e| OperatorError::fatal(format!("column `{}`: {e}", field.name)))?);
+        }
+        let projected = self.projection.iter().filter_map(|at| arrays[*at].clone()).collect();
+        let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.rows)));
+        Ok(RecordBatch::try_new_with_options(self.schema.clone(), projected, &options)?)
+    }
+
+    fn take_skipped(&mut self) -> u64 {
+        0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_array_has_no_more_items_than_bytes() {
+        let read = |bytes: &[u8]| {
+            let mut items = Vec::new();
+            let item = |input: &mut Input<'_>| input.long().map(|item| items.push(item));
+            let written = Written { root: Schema::Null, named: Vec::new() };
+            Input { bytes, written: &written, depth: 0 }.blocks(item).map(|()| items)
+        };
+        assert_eq!(read(&[4, 2, 6, 0]), Ok(vec![1, 3]));
+        // The second block tells its size as well.
+        assert_eq!(read(&[2, 2, 1, 2, 6, 0]), Ok(vec![1, 3]));
+        assert_eq!(
+            read(&[0xfe, 0xff, 0xff, 0xff, 0x0f, 0]),
+            Err("an array has 2147483647 items in 1 bytes".into())
+        );
+    }
+}

@@ -1,0 +1,171 @@
+//! Rows as records of the schema that Flink makes of a table's columns.
+
+use arrow::array::{Array, RecordBatch};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::Field;
+
+use super::AvroOptions;
+use super::schema::{Schema, text_of};
+use crate::cells::{Cells, Column};
+use crate::codec::Encoder;
+
+pub(crate) struct AvroEncoder {
+    options: AvroOptions,
+    columns: Vec<Field>,
+    schemas: Vec<Schema>,
+    /// What each message begins with, once the schema is registered.
+    head: Option<Vec<u8>>,
+}
+
+impl AvroEncoder {
+    pub(crate) fn new(options: AvroOptions, columns: &[Field]) -> Self {
+        // What has no form was refused when the table was planned.
+        let schemas = match Schema::of_columns(columns) {
+            Ok(Schema::Record(fields)) => fields.into_iter().map(|(_, schema)| schema).collect(),
+            _ => Vec::new(),
+        };
+        let head = options.registry.is_none().then(Vec::new);
+        Self { options, columns: columns.to_vec(), schemas, head }
+    }
+
+    fn head(&mut self) -> OperatorResult<Vec<u8>> {
+        if let (None, Some(registry)) = (&self.head, &self.options.registry) {
+            let id = registry.register(&text_of(&self.columns))?;
+            self.head = Some([&[0], id.to_be_bytes().as_slice()].concat());
+        }
+        Ok(self.head.clone().unwrap_or_default())
+    }
+}
+
+impl Encoder for AvroEncoder {
+    fn encode_rows(
+        &mut self,
+        batch: &RecordBatch,
+        out: &mut Vec<u8>,
+        ends: &mut Vec<usize>,
+    ) -> OperatorResult<()> {
+        let head = self.head()?;
+        let columns = batch.columns().iter().zip(&self.schemas);
+        let columns = columns.map(|(array, schema)| Ok((Column::new(array.as_ref())?, schema)));
+        let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
+        for row in 0..batch.num_rows() {
+            out.extend_from_slice(&head);
+            for (column, schema) in &columns {
+                write(schema, column.array, &column.cells, row, out)?;
+            }
+            ends.push(out.len());
+            out.push(b'\n');
+        }
+        Ok(())
+    }
+}
+
+fn long(value: i64, out: &mut Vec<u8>) {
+    let mut rest = ((value << 1) ^ (value >> 63)) as u64;
+    while rest >= 0x80 {
+        out.push(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    out.push(rest as u8);
+}
+
+fn bytes(value: &[u8], out: &mut Vec<u8>) {
+    long(value.len() as i64, out);
+    out.extend_from_slice(value);
+}
+
+/// The shortest two's complement, its highest byte first.
+fn decimal(value: i128, out: &mut Vec<u8>) {
+    let all = value.to_be_bytes();
+    let is_spare = |at: &usize| {
+        let sign = if value < 0 { 0xff } else { 0 };
+        all[*at] == sign && (all[at + 1] ^ sign) < 0x80
+    };
+    let spare = (0..15).take_while(is_spare).count();
+    bytes(&all[spare..], out);
+}
+
+fn write(
+    schema: &Schema,
+    array: &dyn Array,
+    cells: &Cells<'_>,
+    row: usize,
+    out: &mut Vec<u8>,
+) -> OperatorResult<()> {
+    let is_null = matches!(cells, Cells::Null) || array.is_null(row);
+    match (schema, cells) {
+        (Schema::Union(_), _) if is_null => long(0, out),
+        (Schema::Union(branches), _) => {
+            long(1, out);
+            if let Some(schema) = branches.get(1) {
+                return write(schema, array, cells, row, out);
+            }
+        }
+        _ if is_null => return Err(OperatorError::fatal("avro: a NULL is in a column that is NOT NULL")),
+        (_, Cells::Boolean(c)) => out.push(c.value(row).into()),
+        (_, Cells::TinyInt(c)) => long(c.value(row).into(), out),
+        (_, Cells::SmallInt(c)) => long(c.value(row).into(), out),
+        (_, Cells::Int(c)) => long(c.value(row).into(), out),
+        (_, Cells::BigInt(c)) => long(c.value(row), out),
+        (_, Cells::Float(c)) => out.extend_from_slice(&c.value(row).to_le_bytes()),
+        (_, Cells::Double(c)) => out.extend_from_slice(&c.value(row).to_le_bytes()),
+        (_, Cells::Decimal(c, _)) => decimal(c.value(row), out),
+        (_, Cells::Text(c)) => bytes(c.value(row).as_bytes(), out),
+        (_, Cells::Binary(c)) => bytes(c.value(row), out),
+        (_, Cells::Date(c)) => long(c.value(row).into(), out),
+        (_, Cells::Time(c)) => long(c.value(row).into(), out),
+        (_, Cells::Timestamp(values, ..)) => long(values[row], out),
+        (Schema::Array(schema), Cells::List(list, items)) => {
+            let offsets = list.value_offsets();
+            let range = offsets[row] as usize..offsets[row + 1] as usize;
+            if !range.is_empty() {
+                long(range.len() as i64, out);
+            }
+            for at in range {
+                write(schema, list.values().as_ref(), items, at, out)?;
+            }
+            long(0, out);
+        }
+        (Schema::Map(schema), Cells::Map(map, keys, values)) => {
+            let offsets = map.value_offsets();
+            let range = offsets[row] as usize..offsets[row + 1] as usize;
+            if !range.is_empty() {
+                long(range.len() as i64, out);
+            }
+            for at in range {
+                let Cells::Text(texts) = keys.as_ref() else {
+                    return Err(OperatorError::fatal("avro: the keys of a map must be texts"));
+                };
+                bytes(texts.value(at).as_bytes(), out);
+                write(schema, map.values().as_ref(), values, at, out)?;
+            }
+            long(0, out);
+        }
+        (Schema::Record(fields), Cells::Row(_, columns)) => {
+            for ((_, schema), column) in fields.iter().zip(columns) {
+                write(schema, column.array, &column.cells, row, out)?;
+            }
+        }
+        _ => return Err(OperatorError::fatal("avro: a value is not of its column's type")),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decimals_have_no_spare_bytes() {
+        let written = |value| {
+            let mut out = Vec::new();
+            decimal(value, &mut out);
+            out
+        };
+        assert_eq!(written(0), [2, 0]);
+        assert_eq!(written(127), [2, 127]);
+        assert_eq!(written(128), [4, 0, 128]);
+        assert_eq!(written(-128), [2, 128]);
+        assert_eq!(written(-129), [4, 0xff, 0x7f]);
+    }
+}

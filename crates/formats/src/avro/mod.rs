@@ -1,0 +1,62 @@
+//! `avro` and `avro-confluent`: records in Avro's binary form, as messages have them.
+//!
+//! - `schema`: Avro's schemas, from their text and of a table's columns
+//! - `decode`, `encode`: records by a schema
+//! - `container`: files of such records, for Iceberg's manifests
+//! - `registry`: schemas by the number that a message begins with
+
+pub mod container;
+mod decode;
+mod encode;
+mod registry;
+mod schema;
+
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::Field;
+
+use self::registry::Registry;
+use self::schema::Schema;
+use crate::declared::{Declared, needless, only, secret, text};
+use crate::options::Options;
+pub(crate) use decode::AvroDecoder;
+pub(crate) use encode::AvroEncoder;
+
+pub(crate) const OPTIONS: &[Declared] =
+    &[text("encoding", "`binary`", "the only one"), only("timestamp_mapping.legacy", "true")];
+pub(crate) const CONFLUENT_OPTIONS: &[Declared] = &[
+    text("url", "required", "the schema registry; several with `,`"),
+    text("schema-registry.url", "none", "an older name of `url`"),
+    text("subject", "`TOPIC-value` or `TOPIC-key`", "under which a sink registers its schema"),
+    secret("basic-auth.user-info", "none", "`USER:PASSWORD`"),
+    needless("basic-auth.credentials-source"),
+];
+
+/// Flink's `avro.*` and `avro-confluent.*` options.
+#[derive(Debug, Clone, Default)]
+pub struct AvroOptions {
+    /// `None`: messages are of the table's own schema.
+    registry: Option<Registry>,
+}
+
+impl AvroOptions {
+    pub(crate) fn from_options(name: &str, options: &Options<'_>) -> Result<Self, ConnectorError> {
+        if options.is_of("filesystem") {
+            return Err(ConnectorError::invalid(format!(
+                "format '{name}' is for messages; Avro's files cannot be read or written"
+            )));
+        }
+        if name == "avro" {
+            if let Some(encoding) = options.get("avro.encoding").filter(|encoding| *encoding != "binary") {
+                return Err(options.invalid("avro.encoding", encoding, "binary"));
+            }
+            options.get("avro.timestamp_mapping.legacy");
+            return Ok(Self::default());
+        }
+        Ok(Self { registry: Some(Registry::from_options(options)?) })
+    }
+}
+
+/// Refuses columns that Avro has no form for.
+pub(crate) fn check(columns: &[Field]) -> Result<(), ConnectorError> {
+    Schema::of_columns(columns).map(drop)
+}

@@ -1,0 +1,408 @@
+//! Schemas by their numbers, from a Confluent schema registry.
+//!
+//! Invariant: what may pass is waited for, and then left to the restart strategy; what the registry says no to is told at once.
+
+use std::fmt;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_net::answer::Meaning;
+use streamkeeper_net::blocking::{self, Client, Method};
+use streamkeeper_net::client::{ClientSettings, trusting};
+use streamkeeper_types::ConnectorError;
+
+use super::schema::{Names, Schema, Written};
+use crate::codec::{Unreadable, shorten};
+use crate::options::Options;
+
+/// How long to wait before the registry is asked again. Whoever asks reads nothing meanwhile.
+const PAUSES_MS: [u64; 6] = [100, 200, 500, 1000, 2000, 4000];
+
+/// How long a registry may take, and how long its answer may be.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_ANSWER_BYTES: usize = 16 << 20;
+
+/// What it is asked in.
+const KIND: &str = "application/vnd.schemaregistry.v1+json";
+
+/// What a registry calls a schema that it does not have, beside the status 404.
+const UNKNOWN_SCHEMA: u64 = 40403;
+
+/// Schemas that one refers to, with those that they refer to.
+const MAX_REFERENCES: usize = 200;
+
+#[derive(Clone)]
+pub(super) struct Registry {
+    /// Tried in turn.
+    servers: Vec<Server>,
+    /// Under which the schema of a sink is registered.
+    subject: Option<String>,
+}
+
+#[derive(Clone)]
+struct Server {
+    http: blocking::Server,
+    /// Host and port, without a password.
+    name: String,
+}
+
+/// An answer that is not what was asked for.
+struct Refusal {
+    server: String,
+    status: u16,
+    /// The registry's own number for the reason.
+    code: Option<u64>,
+    reason: String,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { server, status, reason, .. } = self;
+        write!(f, "the schema registry at {server} says {status}: {reason}")
+    }
+}
+
+impl Refusal {
+    fn new(server: &str, status: u16, answer: &str) -> Self {
+        let answer: Value = serde_json::from_str(answer).unwrap_or_else(|_| answer.trim().into());
+        let text = |key| answer.get(key).and_then(Value::as_str);
+        let reason = text("message").or(answer.as_str()).unwrap_or("nothing more");
+        // Of an incompatible schema the message has the one before as well, whole.
+        let reason = match reason.split_once("description:'") {
+            Some((_, rest)) => rest.split("', ").next().unwrap_or(rest),
+            None => reason,
+        };
+        let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
+        let code = answer.get("error_code").and_then(Value::as_u64);
+        Self { server: server.to_owned(), status, code, reason: shorten(reason.as_bytes()) }
+    }
+
+    /// The failure of a job that cannot go on with this answer.
+    fn failure(&self) -> OperatorError {
+        let advice = match self.status {
+            401 | 403 => "'avro-confluent.basic-auth.user-info' has to be a login that may do this",
+            200 | 404 => "is 'avro-confluent.url' right?",
+            409 => {
+                "the table's columns do not fit the schemas that the subject had before, by its compatibility setting"
+            }
+            _ => return OperatorError::fatal(self),
+        };
+        OperatorError::fatal(format!("{self}; {advice}"))
+    }
+}
+
+impl fmt::Debug for Registry {
+    /// Without passwords.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Registry").field("subject", &self.subject).finish_non_exhaustive()
+    }
+}
+
+impl Registry {
+    pub(super) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        // In Kafka that of the topic's keys or values.
+        let part = if options.prefix() == "key." { "key" } else { "value" };
+        let is_kafka = options.is_of("kafka") || options.is_of("upsert-kafka");
+        let of_topic = options.whole("topic").filter(|_| is_kafka).map(|topic| format!("{topic}-{part}"));
+        let options = options.within("avro-confluent.");
+        let urls = options.get("url").or(options.get("schema-registry.url"));
+        let Some(urls) = urls else {
+            return options.required("url").map(|_| Self { servers: Vec::new(), subject: None });
+        };
+        let login = options.get("basic-auth.user-info");
+        if options.get("basic-auth.credentials-source") == Some("SASL_INHERIT") {
+            options.warn_ignored("basic-auth.credentials-source");
+        }
+        let client = Client::new(ClientSettings::new(TIMEOUT, trusting(None)), MAX_ANSWER_BYTES);
+        let server = |url: &str| {
+            let http = blocking::Server::new(url, login, client.clone());
+            let http = http.ok_or_else(|| options.invalid("url", url, "http://HOST:PORT"))?;
+            let host = url.split_once("://").map_or(url, |(_, rest)| rest).split('/').next().unwrap_or(url);
+            let name = host.rsplit_once('@').map_or(host, |(_, host)| host).trim().to_owned();
+            Ok(Server { http, name })
+        };
+        let servers = urls.split(',').map(server).collect::<Result<_, _>>()?;
+        Ok(Self { servers, subject: options.get("subject").map(str::to_owned).or(of_topic) })
+    }
+
+    /// What the first server says that can answer; `Err`: why none can.
+    fn ask_once(&self, path: &str, body: Option<&str>) -> Result<Result<Value, Refusal>, String> {
+        let mut failed = "there is no schema registry".to_owned();
+        let method = if body.is_some() { Method::POST } else { Method::GET };
+        for Server { http, name } in &self.servers {
+            let answer = match http.ask(method.clone(), path, KIND, body.unwrap_or_default().to_owned()) {
+                Ok(answer) => answer,
+                Err(error) => {
+                    failed = format!("the schema registry at {name} does not answer: {}", error.reason);
+                    continue;
+                }
+            };
+            let refusal = || Refusal::new(name, answer.status.as_u16(), &answer.text());
+            match answer.meaning() {
+                Meaning::Done => return Ok(serde_json::from_slice(&answer.body).map_err(|_| refusal())),
+                // The registry's own codes 50001 to 50003 (its store, a timeout, its leader) come with 500.
+                Meaning::Again(_) => failed = refusal().to_string(),
+                Meaning::Refused | Meaning::Wrong => return Ok(Err(refusal())),
+            }
+        }
+        Err(failed)
+    }
+
+    /// Asks, and waits for a registry that is away; but not for long for one that takes connections and says nothing.
+    fn ask(&self, path: &str, body: Option<&str>) -> OperatorResult<Result<Value, Refusal>> {
+        let begun = Instant::now();
+        for pause in PAUSES_MS {
+            match self.ask_once(path, body) {
+                Ok(answer) => return Ok(answer),
+                Err(reason) if begun.elapsed() >= TIMEOUT => return Err(OperatorError::recoverable(reason)),
+                Err(reason) => tracing::warn!("{reason}; asking again"),
+            }
+            sleep(Duration::from_millis(pause));
+        }
+        self.ask_once(path, body).map_err(OperatorError::recoverable)
+    }
+
+    /// The schema of this number, with those that it refers to.
+    pub(super) fn schema(&self, id: u32) -> Result<Written, Unreadable> {
+        let answer = match self.ask(&format!("/schemas/ids/{id}"), None).map_err(Unreadable::Unavailable)? {
+            Ok(answer) => answer,
+            // A record may name whatever it likes. Other answers 404 are for a URL at which there is no registry.
+            Err(Refusal { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
+                return Err(Unreadable::Malformed(format!(
+                    "the schema registry at {server} has no schema {id}, which is that of the record"
+                )));
+            }
+            Err(refusal) => return Err(Unreadable::Unavailable(refusal.failure())),
+        };
+        let wrong =
+            |reason: String| Unreadable::Malformed(format!("schema {id} of the schema registry: {reason}"));
+        let mut names = Names::default();
+        self.add_references(&answer, &mut names, &mut Vec::new())?;
+        Written::parse(text(&answer).map_err(wrong)?, names).map_err(wrong)
+    }
+
+    /// Adds the types that a schema uses of others. `known`: their subjects and versions.
+    fn add_references(
+        &self,
+        answer: &Value,
+        names: &mut Names,
+        known: &mut Vec<(String, u64)>,
+    ) -> Result<(), Unreadable> {
+        for reference in answer.get("references").and_then(Value::as_array).into_iter().flatten() {
+            let subject = reference.get("subject").and_then(Value::as_str).unwrap_or_default();
+            let version = reference.get("version").and_then(Value::as_u64).unwrap_or_default();
+            let place = (subject.to_owned(), version);
+            if known.contains(&place) {
+                continue;
+            }
+            if known.len() == MAX_REFERENCES {
+                let reason = format!("a schema refers to more than {MAX_REFERENCES} others");
+                return Err(Unreadable::Malformed(reason));
+            }
+            known.push(place);
+            let path = format!("/subjects/{}/versions/{version}", escaped(subject));
+            let answer = self.ask(&path, None).map_err(Unreadable::Unavailable)?;
+            let answer = answer.map_err(|refusal| Unreadable::Unavailable(refusal.failure()))?;
+            self.add_references(&answer, names, known)?;
+            let parsed = text(&answer).and_then(|text| Schema::parse(text, names));
+            parsed.map_err(|reason| {
+                Unreadable::Malformed(format!("schema `{subject}`, version {version}: {reason}"))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Registers a schema, and gives its number; that of one that is known stays the same.
+    pub(super) fn register(&self, schema: &str) -> OperatorResult<u32> {
+        let subject = self
+            .subject
+            .as_ref()
+            .ok_or_else(|| OperatorError::fatal("'avro-confluent.subject' is missing, which a sink needs"))?;
+        let path = format!("/subjects/{}/versions", escaped(subject));
+        let answer = self.ask(&path, Some(&json!({"schema": schema}).to_string()))?;
+        let answer = answer.map_err(|refusal| {
+            let reason = refusal.failure();
+            OperatorError::fatal(format!("cannot register the table's schema for `{subject}`: {reason}"))
+        })?;
+        let id = answer.get("id").and_then(Value::as_u64).and_then(|id| u32::try_from(id).ok());
+        id.ok_or_else(|| OperatorError::fatal("the schema registry gave the table's schema no number"))
+    }
+}
+
+/// The text of a schema in an answer.
+fn text(answer: &Value) -> Result<&str, String> {
+    match answer.get("schemaType").and_then(Value::as_str) {
+        None | Some("AVRO") => answer.get("schema").and_then(Value::as_str).ok_or("it has no text".into()),
+        Some(other) => Err(format!("it is one of {other}, and not of Avro")),
+    }
+}
+
+fn escaped(subject: &str) -> String {
+    let one = |byte| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).to_string(),
+        other => format!("%{other:02X}"),
+    };
+    subject.bytes().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::io::{BufRead, BufReader, Read, Write};
+    use std::net::TcpListener;
+    use std::thread::{JoinHandle, spawn};
+
+    use super::*;
+
+    /// Answers these requests, in this order, and nothing else: each the beginning of its line, a status and a text.
+    fn serve(listener: TcpListener, answers: Vec<(&'static str, u16, String)>) -> JoinHandle<()> {
+        spawn(move || {
+            for (wanted, status, body) in answers {
+                let (mut stream, _) = listener.accept().expect("a connection");
+                let mut reader = BufReader::new(stream.try_clone().expect("a socket"));
+                let (mut first, mut length) = (String::new(), 0);
+                reader.read_line(&mut first).expect("a request");
+                assert!(first.starts_with(wanted), "{first}");
+                loop {
+                    let mut line = String::new();
+                    reader.read_line(&mut line).expect("a header");
+                    if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
+                        length = value.trim().parse().expect("a number");
+                    }
+                    if line.trim().is_empty() {
+                        break;
+                    }
+                }
+                reader.read_exact(&mut vec![0; length]).expect("a body");
+                let head = format!(
+                    "HTTP/1.1 {status} X\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+                    body.len()
+                );
+                stream.write_all((head + &body).as_bytes()).expect("written");
+            }
+        })
+    }
+
+    fn registry(urls: &str) -> Registry {
+        let given = [("avro-confluent.url", urls), ("topic", "orders")];
+        let given: BTreeMap<String, String> =
+            given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        Registry::from_options(&Options::new("t", "kafka", &given)).expect("options")
+    }
+
+    /// A registry that gives these answers, and its address.
+    fn answering(answers: Vec<(&'static str, u16, String)>) -> (Registry, String, JoinHandle<()>) {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        (registry(&format!("http://al:secret@{address}")), address, serve(listener, answers))
+    }
+
+    fn malformed(result: Result<Written, Unreadable>) -> String {
+        match result {
+            Err(Unreadable::Malformed(reason)) => reason,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_registry_that_is_away_is_waited_for() {
+        let schema = json!({"schema": "\"string\""}).to_string();
+        let answers = vec![
+            ("GET /schemas/ids/7 ", 503, "Service Unavailable".into()),
+            ("GET /schemas/ids/7 ", 500, json!({"error_code": 50003, "message": "no leader"}).to_string()),
+            ("GET /schemas/ids/7 ", 200, schema.clone()),
+        ];
+        let (asked, _, server) = answering(answers);
+        assert_eq!(asked.schema(7).expect("a schema").root, Schema::Text);
+        server.join().expect("all was asked");
+        // Another server answers at once.
+        let closed = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a port");
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let server = serve(listener, vec![("GET /schemas/ids/8 ", 200, schema)]);
+        let both = registry(&format!("http://{closed},http://{address}"));
+        assert_eq!(both.schema(8).expect("a schema").root, Schema::Text);
+        server.join().expect("all was asked");
+        let away = registry(&format!("http://{closed}")).ask_once("/", None).map(|_| ()).expect_err("closed");
+        assert!(away.starts_with(&format!("the schema registry at {closed} does not answer: ")), "{away}");
+    }
+
+    #[test]
+    fn what_the_registry_says_no_to_is_told_at_once() {
+        let no = |code: u64, message: &str| json!({"error_code": code, "message": message}).to_string();
+        let incompatible = format!(
+            "Schema being registered is incompatible with an earlier schema for subject \"orders-value\", details: \
+             [{{errorType:'READER_FIELD_MISSING_DEFAULT_VALUE', description:'The field 'extra' has no default value', \
+             additionalInfo:'extra'}}, {{oldSchema: '{}'}}]",
+            "x".repeat(2000)
+        );
+        let answers = vec![
+            ("GET /schemas/ids/7 ", 404, no(40403, "Schema 7 not found")),
+            ("GET /schemas/ids/7 ", 404, no(404, "Could not find\n resource")),
+            ("GET /schemas/ids/7 ", 401, no(401, "Unauthorized")),
+            ("POST /subjects/orders-value/versions ", 409, no(409, &incompatible)),
+            ("POST /subjects/orders-value/versions ", 422, no(42201, "Invalid schema")),
+            ("GET /schemas/ids/9 ", 200, json!({"schemaType": "PROTOBUF", "schema": ""}).to_string()),
+        ];
+        let (registry, address, server) = answering(answers);
+        let begin = format!("the schema registry at {address}");
+        let unknown = malformed(registry.schema(7));
+        assert_eq!(unknown, format!("{begin} has no schema 7, which is that of the record"));
+        let failure = || match registry.schema(7) {
+            Err(Unreadable::Unavailable(error)) if !error.is_recoverable() => error.to_string(),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(
+            failure(),
+            format!("{begin} says 404: Could not find resource; is 'avro-confluent.url' right?")
+        );
+        let login = "'avro-confluent.basic-auth.user-info' has to be a login that may do this";
+        assert_eq!(failure(), format!("{begin} says 401: Unauthorized; {login}"));
+        let refused = || registry.register("\"string\"").expect_err("refused");
+        let begin = format!("cannot register the table's schema for `orders-value`: {begin}");
+        assert_eq!(
+            refused().to_string(),
+            format!(
+                "{begin} says 409: The field 'extra' has no default value; the table's columns do not fit the schemas that the subject had \
+                 before, by its compatibility setting"
+            )
+        );
+        let invalid = refused();
+        assert_eq!(
+            (invalid.to_string(), invalid.is_recoverable()),
+            (format!("{begin} says 422: Invalid schema"), false)
+        );
+        assert!(malformed(registry.schema(9)).ends_with("it is one of PROTOBUF, and not of Avro"));
+        server.join().expect("all was asked");
+    }
+
+    #[test]
+    fn schemas_may_refer_to_others() {
+        let reference =
+            |name: &str, version: u64| json!([{"name": name, "subject": name, "version": version}]);
+        let order = r#"{"type": "record", "name": "Order", "namespace": "shop", "fields": [{"name": "by", "type": "Customer"}]}"#;
+        let customer = r#"{"type": "record", "name": "shop.Customer", "fields": [{"name": "at", "type": "shop.Place"}]}"#;
+        let place = r#"{"type": "enum", "name": "Place", "namespace": "shop", "symbols": ["HERE"]}"#;
+        let answers = vec![
+            (
+                "GET /schemas/ids/1 ",
+                200,
+                json!({"schema": order, "references": reference("shop.Customer", 3)}).to_string(),
+            ),
+            (
+                "GET /subjects/shop.Customer/versions/3 ",
+                200,
+                json!({"id": 2, "schema": customer, "references": reference("a place", 1)}).to_string(),
+            ),
+            ("GET /subjects/a%20place/versions/1 ", 200, json!({"id": 3, "schema": place}).to_string()),
+        ];
+        let (registry, _, server) = answering(answers);
+        let written = registry.schema(1).expect("a schema");
+        server.join().expect("all was asked");
+        let Schema::Record(order) = &written.root else { panic!("{written:?}") };
+        let Schema::Record(customer) = written.resolve(&order[0].1) else { panic!("{written:?}") };
+        assert_eq!(written.resolve(&customer[0].1), &Schema::Enum(vec!["HERE".into()]));
+    }
+}

@@ -1,0 +1,295 @@
+//! Avro's schemas.
+
+use std::collections::HashMap;
+
+use serde_json::{Map, Value, json};
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+/// Types within each other, at most.
+const MAX_DEPTH: usize = 64;
+
+/// A schema that records were written with.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Written {
+    pub(super) root: Schema,
+    /// What [`Schema::Named`] stands for.
+    pub(super) named: Vec<Schema>,
+}
+
+/// A type by which bytes are read.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Schema {
+    Null,
+    Boolean,
+    /// With the ticks of a second, if it is a time.
+    Int(Option<i64>),
+    Long(Option<i64>),
+    Float,
+    Double,
+    /// With the scale, if it is a decimal.
+    Bytes(Option<u8>),
+    Fixed(usize, Option<u8>),
+    Text,
+    Enum(Vec<String>),
+    Array(Box<Schema>),
+    Map(Box<Schema>),
+    Union(Vec<Schema>),
+    Record(Vec<(String, Schema)>),
+    /// A type that was described before, or that is around this one: that of this number in [`Written::named`].
+    Named(usize),
+}
+
+/// The types that have names, in one schema or in several that refer to each other.
+#[derive(Debug, Default)]
+pub(super) struct Names {
+    numbers: HashMap<String, usize>,
+    types: Vec<Schema>,
+}
+
+impl Names {
+    /// `name` as it is in a namespace, or a whole one.
+    fn find(&self, name: &str, space: &str) -> Option<Schema> {
+        let within = self.numbers.get(&whole(name, space));
+        within.or_else(|| self.numbers.get(name)).map(|number| Schema::Named(*number))
+    }
+}
+
+fn whole(name: &str, space: &str) -> String {
+    if name.contains('.') || space.is_empty() { name.to_owned() } else { format!("{space}.{name}") }
+}
+
+impl Written {
+    /// Of a schema's text, which may use the types in `names`.
+    pub(super) fn parse(text: &str, mut names: Names) -> Result<Self, String> {
+        let root = Schema::parse(text, &mut names)?;
+        Ok(Self { root, named: names.types })
+    }
+
+    /// The type itself, where a name stands for it.
+    pub(super) fn resolve<'a>(&'a self, schema: &'a Schema) -> &'a Schema {
+        match schema {
+            Schema::Named(number) => self.named.get(*number).unwrap_or(&Schema::Null),
+            schema => schema,
+        }
+    }
+}
+
+impl Schema {
+    /// Reads a schema's text, which may use the types in `names`, and adds its own to them.
+    pub(super) fn parse(text: &str, names: &mut Names) -> Result<Self, String> {
+        let value: Value = serde_json::from_str(text).or_else(|error| {
+            // A primitive type may stand without quotes.
+            let is_word = text.chars().all(|c| c.is_ascii_alphabetic());
+            if is_word { Ok(Value::String(text.to_owned())) } else { Err(error.to_string()) }
+        })?;
+        Self::of_value(&value, names, "", 0)
+    }
+
+    fn of_value(value: &Value, named: &mut Names, space: &str, depth: usize) -> Result<Self, String> {
+        if depth > MAX_DEPTH {
+            return Err(format!("a schema has more than {MAX_DEPTH} types within each other"));
+        }
+        match value {
+            Value::String(name) => Self::simple(name)
+                .or_else(|| named.find(name, space))
+                .ok_or_else(|| format!("the schema has no type '{name}' before it is used")),
+            Value::Array(branches) => {
+                let branches = branches.iter().map(|branch| Self::of_value(branch, named, space, depth + 1));
+                branches.collect::<Result<_, _>>().map(Self::Union)
+            }
+            Value::Object(object) => Self::of_object(object, named, space, depth),
+            other => Err(format!("{other} is no Avro type")),
+        }
+    }
+
+    fn simple(name: &str) -> Option<Self> {
+        Some(match name {
+            "null" => Self::Null,
+            "boolean" => Self::Boolean,
+            "int" => Self::Int(None),
+            "long" => Self::Long(None),
+            "float" => Self::Float,
+            "double" => Self::Double,
+            "bytes" => Self::Bytes(None),
+            "string" => Self::Text,
+            _ => return None,
+        })
+    }
+
+    fn of_object(
+        object: &Map<String, Value>,
+        named: &mut Names,
+        space: &str,
+        depth: usize,
+    ) -> Result<Self, String> {
+        let text = |key: &str| object.get(key).and_then(Value::as_str);
+        let part = |key: &str| object.get(key).ok_or_else(|| format!("an Avro type lacks '{key}'"));
+        let name = text("name").unwrap_or_default();
+        // A name may have its namespace in front.
+        let space = name.rsplit_once('.').map_or(text("namespace").unwrap_or(space), |(space, _)| space);
+        let is_named = matches!(text("type"), Some("record" | "error" | "enum" | "fixed"));
+        let number = is_named.then(|| {
+            // Its fields may be of this very type.
+            named.types.push(Self::Null);
+            named.numbers.insert(whole(name, space), named.types.len() - 1);
+            named.types.len() - 1
+        });
+        let logical = text("logicalType").unwrap_or_default();
+        let scale =
+            (logical == "decimal").then(|| object.get("scale").and_then(Value::as_u64).unwrap_or(0) as u8);
+        let ticks = match logical.rsplit('-').next() {
+            Some("millis") => Some(1_000),
+            Some("micros") => Some(1_000_000),
+            Some("nanos") => Some(1_000_000_000),
+            _ => None,
+        };
+        let schema = match text("type") {
+            Some("int") => Self::Int(ticks),
+            Some("long") => Self::Long(ticks),
+            Some("bytes") => Self::Bytes(scale),
+            Some("fixed") => {
+                let size = part("size")?.as_u64().filter(|size| *size < 1 << 20);
+                Self::Fixed(size.ok_or("a fixed type lacks its size")? as usize, scale)
+            }
+            Some("enum") => {
+                let symbols = part("symbols")?.as_array().into_iter().flatten();
+                Self::Enum(symbols.filter_map(|symbol| symbol.as_str().map(str::to_owned)).collect())
+            }
+            Some("array") => Self::Array(Box::new(Self::of_value(part("items")?, named, space, depth + 1)?)),
+            Some("map") => Self::Map(Box::new(Self::of_value(part("values")?, named, space, depth + 1)?)),
+            Some("record" | "error") => {
+                let field = |field: &Value| {
+                    let name = field.get("name").and_then(Value::as_str).ok_or("a field lacks its name")?;
+                    let data_type = field.get("type").ok_or("a field lacks its type")?;
+                    Ok((name.to_owned(), Self::of_value(data_type, named, space, depth + 1)?))
+                };
+                let fields = part("fields")?.as_array().into_iter().flatten();
+                Self::Record(fields.map(field).collect::<Result<_, String>>()?)
+            }
+            _ => return Self::of_value(part("type")?, named, space, depth + 1),
+        };
+        if let Some(number) = number {
+            named.types[number] = schema.clone();
+        }
+        Ok(schema)
+    }
+
+    /// What Flink makes of a table's columns.
+    pub(super) fn of_columns(columns: &[Field]) -> Result<Self, ConnectorError> {
+        let field = |column: &Field| {
+            let schema = Self::of_type(&column.data_type).ok_or_else(|| {
+                ConnectorError::invalid(format!(
+                    "column `{}`: Avro has no form for {}",
+                    column.name, column.data_type
+                ))
+            })?;
+            Ok((column.name.clone(), schema))
+        };
+        columns.iter().map(field).collect::<Result<_, _>>().map(Self::Record)
+    }
+
+    fn of_type(data_type: &DataType) -> Option<Self> {
+        let schema = match &data_type.kind {
+            TypeKind::Boolean => Self::Boolean,
+            TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::Date => Self::Int(None),
+            TypeKind::BigInt => Self::Long(None),
+            TypeKind::Float => Self::Float,
+            TypeKind::Double => Self::Double,
+            TypeKind::Char(_) | TypeKind::Varchar(_) => Self::Text,
+            TypeKind::Binary(_) | TypeKind::Varbinary(_) => Self::Bytes(None),
+            TypeKind::Decimal { scale, .. } => Self::Bytes(Some(*scale)),
+            TypeKind::Time(0..=3) => Self::Int(Some(1_000)),
+            TypeKind::Timestamp(0..=3) | TypeKind::TimestampLtz(0..=3) => Self::Long(Some(1_000)),
+            TypeKind::Timestamp(4..=6) | TypeKind::TimestampLtz(4..=6) => Self::Long(Some(1_000_000)),
+            TypeKind::Array(item) => Self::Array(Box::new(Self::of_type(item)?)),
+            TypeKind::Map(key, value) if matches!(key.kind, TypeKind::Char(_) | TypeKind::Varchar(_)) => {
+                Self::Map(Box::new(Self::of_type(value)?))
+            }
+            TypeKind::Row(fields) => {
+                let field = |field: &Field| Some((field.name.clone(), Self::of_type(&field.data_type)?));
+                Self::Record(fields.iter().map(field).collect::<Option<_>>()?)
+            }
+            _ => return None,
+        };
+        Some(if data_type.nullable { Self::Union(vec![Self::Null, schema]) } else { schema })
+    }
+}
+
+/// The text of the schema that Flink makes of a table's columns.
+pub(super) fn text_of(columns: &[Field]) -> String {
+    record(columns, "org.apache.flink.avro.generated.record").to_string()
+}
+
+fn record(fields: &[Field], name: &str) -> Value {
+    let field = |field: &Field| {
+        let data_type = type_of(&field.data_type, &format!("{name}_{}", field.name));
+        match field.data_type.nullable {
+            true => json!({"name": field.name, "type": data_type, "default": null}),
+            false => json!({"name": field.name, "type": data_type}),
+        }
+    };
+    let (space, short) = name.rsplit_once('.').unwrap_or(("", name));
+    json!({"type": "record", "name": short, "namespace": space, "fields": fields.iter().map(field).collect::<Vec<_>>()})
+}
+
+fn type_of(data_type: &DataType, name: &str) -> Value {
+    let logical = |base: &str, logical: &str| json!({"type": base, "logicalType": logical});
+    let value = match &data_type.kind {
+        TypeKind::Boolean => json!("boolean"),
+        TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int => json!("int"),
+        TypeKind::BigInt => json!("long"),
+        TypeKind::Float => json!("float"),
+        TypeKind::Double => json!("double"),
+        TypeKind::Binary(_) | TypeKind::Varbinary(_) => json!("bytes"),
+        TypeKind::Date => logical("int", "date"),
+        TypeKind::Time(_) => logical("int", "time-millis"),
+        TypeKind::Timestamp(0..=3) | TypeKind::TimestampLtz(0..=3) => logical("long", "timestamp-millis"),
+        TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => logical("long", "timestamp-micros"),
+        TypeKind::Decimal { precision, scale } => {
+            json!({"type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale})
+        }
+        TypeKind::Array(item) => json!({"type": "array", "items": type_of(item, name)}),
+        TypeKind::Map(_, value) => json!({"type": "map", "values": type_of(value, name)}),
+        TypeKind::Row(fields) => record(fields, name),
+        _ => json!("string"),
+    };
+    if data_type.nullable { json!(["null", value]) } else { value }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_schema_of_columns_is_read_as_it_is_written() {
+        let row = TypeKind::Row(vec![Field::new("x", TypeKind::Decimal { precision: 5, scale: 2 }.into())]);
+        let columns = [
+            Field::new("id", DataType::from(TypeKind::BigInt).not_null()),
+            Field::new("at", TypeKind::Timestamp(3).into()),
+            Field::new("rows", TypeKind::Array(Box::new(row.into())).into()),
+        ];
+        let parsed = |text: &str| Written::parse(text, Names::default());
+        assert_eq!(
+            parsed(&text_of(&columns)).map(|written| written.root),
+            Schema::of_columns(&columns).map_err(|e| e.to_string())
+        );
+        assert_eq!(parsed("\"string\"").map(|written| written.root), Ok(Schema::Text));
+        assert_eq!(parsed("\"a.B\"").unwrap_err(), "the schema has no type 'a.B' before it is used");
+    }
+
+    #[test]
+    fn types_are_found_by_their_names_also_within_themselves() {
+        let text = r#"{"type": "record", "name": "x.Node", "fields": [
+            {"name": "next", "type": ["null", "Node"]},
+            {"name": "kind", "type": {"type": "enum", "name": "Kind", "namespace": "y", "symbols": ["A"]}},
+            {"name": "other", "type": "y.Kind"}]}"#;
+        let written = Written::parse(text, Names::default()).unwrap();
+        let Schema::Record(fields) = &written.root else { panic!("{written:?}") };
+        assert_eq!(fields[0].1, Schema::Union(vec![Schema::Null, Schema::Named(0)]));
+        assert_eq!(written.resolve(&Schema::Named(0)), &written.root);
+        assert_eq!((&fields[2].1, written.resolve(&fields[2].1)), (&Schema::Named(1), &fields[1].1));
+        let unknown = text.replace("\"y.Kind\"", "\"Kind\"");
+        assert!(Written::parse(&unknown, Names::default()).unwrap_err().contains("no type 'Kind'"));
+    }
+}

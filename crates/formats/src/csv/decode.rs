@@ -1,0 +1,563 @@
+//! CSV into columns, in one pass over the bytes.
+//!
+//! Numbers and timestamps of the usual form are parsed while their end is looked for; strings and skipped columns end
+//! where `memchr` finds the next special byte. Whatever else there is (quotes, escapes, null literals, blanks around
+//! numbers) takes the slow path of that one field.
+
+use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_text::Charset;
+use streamkeeper_types::schema::{DataType, Field};
+
+use super::fast::Fast;
+use super::hints::{self, advice, is_header, null_advice};
+use super::notes::{TAIL_BYTES, is_blank, notes};
+use super::scan::{Scan, scan_field};
+use super::values::{misread, push_written, type_name};
+use super::{CsvOptions, header};
+use crate::codec::{Decoder, Doubt, Doubts, RecordError, projected_schema, shorten};
+use crate::column::Column;
+use crate::late_charset::mend;
+
+/// Decodes records of a fixed list of columns.
+pub struct CsvDecoder {
+    options: CsvOptions,
+    fields: Vec<Field>,
+    /// One per field of a record; `None` is skipped.
+    columns: Vec<Option<Column>>,
+    projection: Vec<usize>,
+    schema: SchemaRef,
+    rows: usize,
+    skipped: u64,
+    /// The value of the field at hand, without quotes and escapes.
+    scratch: Vec<u8>,
+    fast: Fast,
+    /// A number without the marks that people put into it.
+    plain: Vec<u8>,
+    /// The last record decoded ended with `\n`.
+    at_line_start: bool,
+    file: Place,
+    /// How many fields a record has. Columns behind them are not in this file.
+    width: usize,
+    /// More of the file follows, whatever is at hand.
+    is_within: bool,
+    /// How many bytes of totals and notes end the file, once that was looked for.
+    notes: Option<usize>,
+    /// That of texts which are no Unicode, once there was one.
+    charset: Option<Charset>,
+    doubts: Doubts,
+}
+
+/// Where in a file the next record is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    /// Its first line was not looked at.
+    Start,
+    /// Behind nothing but comments.
+    First,
+    /// Anywhere.
+    Within,
+}
+
+/// What stands where a record may start, in a file with comments.
+enum Lead {
+    /// A record, behind blanks.
+    Record(usize),
+    /// A comment or an empty line, up to here.
+    Skipped(usize),
+    Incomplete,
+}
+
+enum Record {
+    Row(usize),
+    Comment(usize),
+    Incomplete,
+}
+
+impl CsvDecoder {
+    /// A decoder of records with `columns`, of which those in `projection` are kept, in its order.
+    pub fn new(options: CsvOptions, columns: &[Field], projection: &[usize]) -> Self {
+        Self {
+            fields: columns.to_vec(),
+            columns: columns
+                .iter()
+                .enumerate()
+                .map(|(i, c)| projection.contains(&i).then(|| Column::new(&c.data_type)))
+                .collect(),
+            projection: projection.to_vec(),
+            schema: projected_schema(columns, projection),
+            fast: Fast::new(&options),
+            options,
+            rows: 0,
+            skipped: 0,
+            scratch: Vec::new(),
+            plain: Vec::new(),
+            at_line_start: true,
+            file: Place::Within,
+            width: columns.len(),
+            is_within: false,
+            notes: None,
+            charset: None,
+            doubts: Doubts::default(),
+        }
+    }
+
+    /// Undoes what was appended of the record at hand.
+    fn undo_record(&mut self) {
+        for column in self.columns.iter_mut().flatten() {
+            column.truncate(self.rows);
+        }
+    }
+
+    /// Puts the columns into the order that a file has them in. Those that it lacks come last.
+    fn arrange(&mut self, mut names: Vec<String>) {
+        let position = |name: &String| self.fields.iter().position(|field| field.name == *name);
+        // What has no name is called by its place.
+        loop {
+            let unnamed = format!("column{}", names.len());
+            if position(&unnamed).is_none() || names.contains(&unnamed) {
+                break;
+            }
+            names.push(unnamed);
+        }
+        let mut order: Vec<Option<usize>> = names.iter().map(position).collect();
+        self.width = order.len();
+        order.extend(
+            (0..self.fields.len()).filter(|at| !order.contains(&Some(*at))).map(Some).collect::<Vec<_>>(),
+        );
+        let place = |column: &usize| order.iter().position(|at| *at == Some(*column)).unwrap_or(0);
+        self.projection = self.projection.iter().map(place).collect();
+        self.columns = order.iter().map(|at| at.and_then(|at| self.columns[at].take())).collect();
+        let unknown = |at: usize| Field::new(names[at].clone(), DataType::string());
+        let fields = order
+            .iter()
+            .enumerate()
+            .map(|(at, of)| of.map_or_else(|| unknown(at), |of| self.fields[of].clone()));
+        self.fields = fields.collect();
+    }
+
+    /// Whether all that follows are totals and notes; `None`: that is not known yet.
+    fn is_at_notes(&mut self, left: &[u8], eof: bool) -> Option<bool> {
+        if self.is_within || left.len() > TAIL_BYTES {
+            return Some(false);
+        }
+        if !eof {
+            return None;
+        }
+        let (options, width) = (&self.options, self.width);
+        let found = || notes(options, left, width).map_or(0, |begin| left.len() - begin);
+        Some(left.len() <= *self.notes.get_or_insert_with(found))
+    }
+
+    /// An empty line, and what ends the file without being a record. `None`: neither is here.
+    #[inline(never)]
+    fn no_row(&mut self, bytes: &[u8], start: usize, eof: bool) -> Option<Record> {
+        let delimiter = self.options.delimiter;
+        if let Some(length) = is_blank(&bytes[start..], delimiter) {
+            let end = start + length;
+            let next = if end == bytes.len() && !eof { None } else { self.line_end(bytes, end, eof) };
+            return Some(next.map_or(Record::Incomplete, Record::Comment));
+        }
+        match self.options.by_name.then(|| self.is_at_notes(&bytes[start..], eof)) {
+            None | Some(Some(false)) => None,
+            Some(Some(true)) => Some(Record::Comment(bytes.len())),
+            Some(None) => Some(Record::Incomplete),
+        }
+    }
+
+    fn record(&mut self, bytes: &[u8], start: usize, eof: bool) -> Result<Record, RecordError> {
+        let mut at = start;
+        let begins_empty =
+            || matches!(bytes[start], b'\n' | b'\r' | b' ' | b'\t') || bytes[start] == self.options.delimiter;
+        if (self.options.by_name || self.options.exact && begins_empty())
+            && let Some(other) = self.no_row(bytes, start, eof)
+        {
+            return Ok(other);
+        }
+        if self.options.allow_comments {
+            match self.lead(bytes, start, eof) {
+                Lead::Record(first) => at = first,
+                Lead::Skipped(next) => return Ok(Record::Comment(next)),
+                Lead::Incomplete => return Ok(Record::Incomplete),
+            }
+        }
+        let delimiter = self.options.delimiter;
+        let count = self.width;
+        let mut index = 0;
+        while index < count {
+            let (columns, null_literal) =
+                (&mut self.columns[index..count], self.options.null_literal.as_deref());
+            let (before, begin, fast) = self.fast.fields(columns, bytes, at, null_literal);
+            (index, at) = (index + before, begin);
+            let end = match fast {
+                Some(end) => end,
+                None => match self.field(bytes, start, at, index, eof)? {
+                    Scan::Field(end) => end,
+                    Scan::Incomplete => return Ok(Record::Incomplete),
+                },
+            };
+            let last = index + 1 == count;
+            if end < bytes.len() && bytes[end] == delimiter {
+                if last {
+                    let record = self.extra_fields(bytes, start, end, eof)?;
+                    if let Record::Row(_) = record {
+                        self.columns[count..].iter_mut().flatten().for_each(Column::push_null);
+                    }
+                    return Ok(record);
+                }
+                (index, at) = (index + 1, end + 1);
+                continue;
+            }
+            let Some(next) = self.line_end(bytes, end, eof) else { return Ok(Record::Incomplete) };
+            if !last {
+                self.missing_fields(bytes, start, end, index + 1)?;
+            } else if count < self.columns.len() {
+                self.columns[count..].iter_mut().flatten().for_each(Column::push_null);
+            }
+            return Ok(Record::Row(next));
+        }
+        Ok(Record::Row(at))
+    }
+
+    /// Looks behind blanks for a comment, which reaches to the end of its line, or that line end.
+    fn lead(&mut self, bytes: &[u8], start: usize, eof: bool) -> Lead {
+        let first = bytes[start..].iter().position(|byte| *byte != b' ').map(|at| start + at);
+        let end = match first.map(|at| (at, bytes[at])) {
+            Some((at, b'#')) => memchr::memchr2(b'\n', b'\r', &bytes[at..]).map(|end| at + end),
+            Some((at, b'\n' | b'\r')) => Some(at),
+            Some((at, _)) => return Lead::Record(at),
+            None => None,
+        };
+        match end {
+            Some(end) => self.line_end(bytes, end, eof).map_or(Lead::Incomplete, Lead::Skipped),
+            None if eof => Lead::Skipped(bytes.len()),
+            None => Lead::Incomplete,
+        }
+    }
+
+    /// Looks at the first line of a file, behind comments. Returns where to read on; `None`: the line goes on behind the bytes at hand.
+    fn first_line(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
+        if self.options.by_name {
+            return self.named_columns(bytes, eof);
+        }
+        Ok(self.plain_first_line(bytes, eof))
+    }
+
+    /// Finds the header, and returns where the rows begin.
+    fn named_columns(&mut self, bytes: &[u8], eof: bool) -> Result<Option<usize>, RecordError> {
+        match header::find(&self.options, &self.fields, bytes, eof) {
+            header::Found::Header(names, next) => {
+                self.arrange(names);
+                self.file = Place::Within;
+                Ok(Some(next))
+            }
+            header::Found::Incomplete => Ok(None),
+            header::Found::None if bytes.trim_ascii().is_empty() => Ok(Some(bytes.len())),
+            header::Found::None => {
+                let end = memchr::memchr2(b'\n', b'\r', bytes).unwrap_or(bytes.len());
+                let reason =
+                    "none of the first lines names the table's columns, as 'csv.columns-by-name' needs it";
+                Err(RecordError { offset: 0, end, reason: reason.into() })
+            }
+        }
+    }
+
+    fn plain_first_line(&mut self, bytes: &[u8], eof: bool) -> Option<usize> {
+        let mut start = 0;
+        while self.options.allow_comments && start < bytes.len() {
+            match self.lead(bytes, start, eof) {
+                Lead::Record(_) => break,
+                Lead::Skipped(next) => start = next,
+                Lead::Incomplete => return None,
+            }
+        }
+        if self.options.ignore_first_line {
+            let next = self.skip_record(bytes, start, eof)?;
+            self.file = Place::Within;
+            return Some(next);
+        }
+        let line = &bytes[start..];
+        let line = match memchr::memchr2(b'\n', b'\r', line) {
+            Some(end) => &line[..end],
+            None if eof => line,
+            None => return None,
+        };
+        self.file = Place::First;
+        if is_header(&self.options, &self.fields, line) {
+            self.doubts.add(Doubt::Header, start, start + line.len(), || {
+                format!("the line looks like a header, and is read as a row; {}", hints::SKIP_HEADER)
+            });
+        }
+        Some(0)
+    }
+
+    /// The position behind a record, whatever it holds.
+    fn skip_record(&mut self, bytes: &[u8], start: usize, eof: bool) -> Option<usize> {
+        let mut at = start;
+        loop {
+            let end = match scan_field(&self.options, bytes, at, eof, &mut self.scratch) {
+                Ok((Scan::Field(end), _)) => end,
+                Ok((Scan::Incomplete, _)) => return None,
+                // Its quotes make no sense: it is the line.
+                Err(_) => {
+                    start + memchr::memchr2(b'\n', b'\r', &bytes[start..]).unwrap_or(bytes.len() - start)
+                }
+            };
+            if bytes.get(end) != Some(&self.options.delimiter) {
+                return self.line_end(bytes, end, eof);
+            }
+            at = end + 1;
+        }
+    }
+
+    /// What a record looks like that is malformed.
+    fn advice(&self, bytes: &[u8], start: usize) -> String {
+        let record = bytes.get(start..).unwrap_or_default();
+        let end = memchr::memchr2(b'\n', b'\r', record).unwrap_or(record.len());
+        advice(&self.options, &self.fields, &record[..end], self.file == Place::First && self.rows == 0)
+    }
+
+    /// The position after the line end at `end`, which may be the end of the input.
+    fn line_end(&mut self, bytes: &[u8], end: usize, eof: bool) -> Option<usize> {
+        self.at_line_start = true;
+        match bytes.get(end) {
+            Some(b'\n') => Some(end + 1),
+            Some(_) => match bytes.get(end + 1) {
+                Some(b'\n') => Some(end + 2),
+                None if !eof => None,
+                _ => {
+                    self.at_line_start = false;
+                    Some(end + 1)
+                }
+            },
+            None => eof.then_some(end),
+        }
+    }
+
+    /// The record ended with `found` fields, too few.
+    fn missing_fields(
+        &mut self,
+        bytes: &[u8],
+        start: usize,
+        end: usize,
+        found: usize,
+    ) -> Result<(), RecordError> {
+        if self.options.by_name {
+            self.columns[found..].iter_mut().flatten().for_each(Column::push_null);
+            return Ok(());
+        }
+        let expected = self.columns.len();
+        let reason = || format!("row length mismatch: {expected} fields expected but was {found}");
+        if !self.options.ignore_parse_errors {
+            return Err(RecordError { offset: start, end, reason: reason() });
+        }
+        self.skipped += 1;
+        if !self.doubts.known.contains(&Doubt::Ignored) {
+            let advice = self.advice(bytes, start);
+            self.doubts
+                .add(Doubt::Ignored, start, end, || format!("{}{advice}; the others are NULL", reason()));
+        }
+        self.columns[found..].iter_mut().flatten().for_each(Column::push_null);
+        Ok(())
+    }
+
+    /// A delimiter stands after the last column: only an empty rest is allowed.
+    fn extra_fields(
+        &mut self,
+        bytes: &[u8],
+        start: usize,
+        delimiter: usize,
+        eof: bool,
+    ) -> Result<Record, RecordError> {
+        let end = match scan_field(&self.options, bytes, delimiter + 1, eof, &mut self.scratch) {
+            Ok((Scan::Field(end), _)) => end,
+            Ok((Scan::Incomplete, _)) => return Ok(Record::Incomplete),
+            Err((end, reason)) => return Err(RecordError { offset: start, end, reason }),
+        };
+        if end == delimiter + 1 && bytes.get(end) != Some(&self.options.delimiter) {
+            return Ok(self.line_end(bytes, end, eof).map_or(Record::Incomplete, Record::Row));
+        }
+        if self.options.by_name
+            && let Some(length) = is_blank(&bytes[delimiter..], self.options.delimiter)
+        {
+            let end = delimiter + length;
+            let next = if end == bytes.len() && !eof { None } else { self.line_end(bytes, end, eof) };
+            return Ok(next.map_or(Record::Incomplete, Record::Row));
+        }
+        let reason = format!("too many fields: expected at most {}", self.width);
+        Err(RecordError { offset: start, end, reason })
+    }
+
+    /// Any field: finds its end and appends its value.
+    fn field(
+        &mut self,
+        bytes: &[u8],
+        start: usize,
+        at: usize,
+        index: usize,
+        eof: bool,
+    ) -> Result<Scan, RecordError> {
+        let Self { options, columns, scratch, plain, fields, doubts, .. } = self;
+        let name = &fields[index].name;
+        let error = |end, reason| RecordError { offset: start, end, reason };
+        let (scan, unescaped) = scan_field(options, bytes, at, eof, scratch)
+            .map_err(|(end, reason)| error(end, format!("column `{name}`: {reason}")))?;
+        let Scan::Field(end) = scan else { return Ok(Scan::Incomplete) };
+        let Some(column) = &mut columns[index] else { return Ok(scan) };
+        let mut value = if unescaped { scratch.as_slice() } else { &bytes[at..end] };
+        if options.trims {
+            value = value.trim_ascii();
+        }
+        // In an array or a row it stands for elements.
+        let is_null = options.null_literal.as_deref() == Some(value)
+            && !matches!(column, Column::List { .. } | Column::Row { .. });
+        if is_null {
+            column.push_null();
+        } else if push_written(column, name, value, options, plain)
+            || options.infinity.is_some_and(|infinity| infinity.push(column, name, value))
+        {
+            if let Some((doubt, becomes)) = misread(column, value) {
+                let data_type = &fields[index].data_type;
+                doubts.add(doubt, start, end, || {
+                    format!(
+                        "column `{name}`: '{}' is no {data_type} and becomes {becomes}, as in Flink",
+                        shorten(value)
+                    )
+                });
+            }
+        } else {
+            let reason = || format!("column `{name}`: '{}' is not {}", shorten(value), type_name(column));
+            if !options.ignore_parse_errors {
+                // An empty line lacks more than this value.
+                let is_alone = at == start && bytes.get(end) != Some(&options.delimiter);
+                let advice = if is_alone { String::new() } else { null_advice(options, value) };
+                return Err(error(end, reason() + &advice));
+            }
+            doubts.add(Doubt::Ignored, start, end, || format!("{}; it becomes NULL", reason()));
+            self.skipped += 1;
+            column.truncate(self.rows);
+            column.push_null();
+        }
+        Ok(scan)
+    }
+}
+
+impl Decoder for CsvDecoder {
+    fn decode(
+        &mut self,
+        bytes: &[u8],
+        eof: bool,
+        stop_at: usize,
+        max_rows: usize,
+    ) -> Result<usize, RecordError> {
+        let mut at = 0;
+        self.fast.restart();
+        if self.file == Place::Start {
+            let Some(first) = self.first_line(bytes, eof)? else { return Ok(0) };
+            at = first;
+        }
+        while self.rows < max_rows && at < bytes.len() {
+            if at >= stop_at && self.at_line_start {
+                break;
+            }
+            let was_at_line_start = self.at_line_start;
+            match self.record(bytes, at, eof) {
+                Ok(Record::Row(next)) => {
+                    self.rows += 1;
+                    at = next;
+                }
+                Ok(Record::Comment(next)) => at = next,
+                Ok(Record::Incomplete) => {
+                    self.undo_record();
+                    self.at_line_start = was_at_line_start;
+                    break;
+                }
+                Err(mut error) => {
+                    self.undo_record();
+                    if !self.options.ignore_parse_errors {
+                        self.doubts.new.clear();
+                        error.reason += &self.advice(bytes, error.offset);
+                        return Err(error);
+                    }
+                    if !self.doubts.known.contains(&Doubt::Ignored) {
+                        let advice = self.advice(bytes, error.offset);
+                        let reason = || format!("{}{advice}; the record is left out", error.reason);
+                        self.doubts.add(Doubt::Ignored, error.offset, error.end, reason);
+                    }
+                    let rest = &bytes[error.end.min(bytes.len())..];
+                    match memchr::memchr2(b'\n', b'\r', rest) {
+                        Some(found) => {
+                            let Some(next) = self.line_end(bytes, error.end + found, eof) else { break };
+                            at = next;
+                        }
+                        None if eof => at = bytes.len(),
+                        None => {
+                            self.at_line_start = was_at_line_start;
+                            break;
+                        }
+                    }
+                    self.skipped += 1;
+                }
+            }
+        }
+        Ok(at)
+    }
+
+    fn rows(&self) -> usize {
+        self.rows
+    }
+
+    fn take_back(&mut self, rows: usize) {
+        self.rows = rows;
+        self.undo_record();
+    }
+
+    fn num_bytes(&self) -> usize {
+        self.columns.iter().flatten().map(Column::num_bytes).sum()
+    }
+
+    fn finish(&mut self) -> OperatorResult<RecordBatch> {
+        self.file = Place::Within;
+        let mut arrays: Vec<Option<ArrayRef>> = Vec::with_capacity(self.columns.len());
+        if self.options.exact {
+            let Self { columns, charset, doubts, .. } = self;
+            columns.iter_mut().flatten().for_each(|column| mend(column, charset, doubts));
+        }
+        for (column, field) in self.columns.iter_mut().zip(&self.fields) {
+            let array = column.as_mut().map(Column::finish).transpose();
+            arrays.push(array.map_err(|e| OperatorError::fatal(format!("column `{}`: {e}", field.name)))?);
+        }
+        let projected = self.projection.iter().filter_map(|i| arrays[*i].clone()).collect();
+        let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.rows)));
+        Ok(RecordBatch::try_new_with_options(self.schema.clone(), projected, &options)?)
+    }
+
+    fn at_line_start(&self) -> bool {
+        self.at_line_start
+    }
+
+    fn take_skipped(&mut self) -> u64 {
+        std::mem::take(&mut self.skipped)
+    }
+
+    fn start_file(&mut self) {
+        self.file = Place::Start;
+    }
+
+    fn stay_within(&mut self) {
+        self.is_within = true;
+    }
+
+    fn needs_header(&self) -> bool {
+        self.options.by_name
+    }
+
+    fn read_header(&mut self, start: &[u8]) -> Result<(), RecordError> {
+        self.named_columns(start, true).map(drop)
+    }
+
+    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+        std::mem::take(&mut self.doubts.new)
+    }
+}

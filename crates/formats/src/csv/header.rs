@@ -1,0 +1,168 @@
+//! The header of a file whose columns are found by their names.
+
+use std::collections::HashSet;
+
+use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::text::number::trim;
+
+use super::CsvOptions;
+use super::scan::{Scan, scan_field};
+use super::units::is_row_of_units;
+
+/// The header is one of so many first records.
+const RECORDS: usize = 100;
+
+/// So many lines with one text may be a title.
+const TITLES: usize = 3;
+
+/// What the columns of a header are called, of which none is there twice: the second `a` becomes `a_1`. One without a name is called by its place.
+pub(crate) fn column_names<'a>(header: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
+    let names = header.enumerate().map(|(at, name)| match trim(name) {
+        [] => format!("column{at}"),
+        name => String::from_utf8_lossy(name).trim().to_owned(),
+    });
+    let names: Vec<String> = names.collect();
+    let given: HashSet<String> = names.iter().cloned().collect();
+    let mut taken = HashSet::new();
+    let mut unique = Vec::with_capacity(names.len());
+    for name in names {
+        let mut candidate = name.clone();
+        for number in 1.. {
+            if (candidate == name || !given.contains(&candidate)) && taken.insert(candidate.clone()) {
+                break;
+            }
+            candidate = format!("{name}_{number}");
+        }
+        unique.push(candidate);
+    }
+    unique
+}
+
+/// Whether a record is a header of these columns: most of its names are theirs, and at least two, if there are as many.
+pub(crate) fn names_columns(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
+    let filled = record.iter().filter(|text| !trim(text).is_empty()).count();
+    let known = names
+        .iter()
+        .zip(record)
+        .filter(|(name, text)| !trim(text).is_empty() && columns.iter().any(|column| column.name == **name));
+    let known = known.count();
+    known * 2 > filled && (known >= 2 || record.len() == 1 || columns.len() == 1)
+}
+
+/// How many of the first records of a file without a header are no rows of `width` columns: a line `sep=;`, lines without any delimiter, and a title
+/// with an empty line below it. Also whether a row was seen behind them.
+pub(crate) fn count_titles<'a>(
+    records: impl Iterator<Item = impl ExactSizeIterator<Item = &'a [u8]>>,
+    width: usize,
+) -> (usize, bool) {
+    let mut titles = 0;
+    for (at, record) in records.take(RECORDS).enumerate() {
+        let fields = record.len();
+        let filled: Vec<&[u8]> = record.filter(|text| !trim(text).is_empty()).collect();
+        match filled[..] {
+            [hint] if at == 0 && hint.len() <= 5 && hint.to_ascii_lowercase().starts_with(b"sep=") => {
+                titles = 1
+            }
+            _ if width == 1 => return (titles, true),
+            [] => titles = at + 1,
+            [_] if fields == 1 && titles == at => titles = at + 1,
+            // It may be a row that has one value.
+            [text]
+                if text.iter().any(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii())
+                    && at < titles + TITLES => {}
+            _ => return (titles, true),
+        }
+    }
+    (titles, false)
+}
+
+/// What is found at the beginning of a file.
+pub(super) enum Found {
+    /// The names of the columns, and where the first row begins.
+    Header(Vec<String>, usize),
+    /// It may be behind the bytes at hand.
+    Incomplete,
+    None,
+}
+
+/// What is read of a record at a time.
+enum Read {
+    /// Its fields, and where the next one begins.
+    Record(Vec<Vec<u8>>, usize),
+    Incomplete,
+    Malformed,
+}
+
+fn read(options: &CsvOptions, bytes: &[u8], mut at: usize, eof: bool, scratch: &mut Vec<u8>) -> Read {
+    let mut record = Vec::new();
+    loop {
+        let (end, unescaped) = match scan_field(options, bytes, at, eof, scratch) {
+            Ok((Scan::Field(end), unescaped)) => (end, unescaped),
+            Ok((Scan::Incomplete, _)) => return Read::Incomplete,
+            // A line above the header may have quotes as it likes.
+            Err(_) => match memchr::memchr2(b'\n', b'\r', &bytes[at..]) {
+                Some(end) => (at + end, false),
+                None => return Read::Malformed,
+            },
+        };
+        record.push(if unescaped { scratch.clone() } else { bytes[at..end].to_vec() });
+        at = end + 1;
+        if bytes.get(end) != Some(&options.delimiter) {
+            break;
+        }
+    }
+    match bytes.get(at - 1) {
+        Some(b'\r') if at == bytes.len() && !eof => return Read::Incomplete,
+        Some(b'\r') if bytes.get(at) == Some(&b'\n') => at += 1,
+        _ => {}
+    }
+    Read::Record(record, at.min(bytes.len()))
+}
+
+/// Looks for the header of these columns.
+pub(super) fn find(options: &CsvOptions, columns: &[Field], bytes: &[u8], eof: bool) -> Found {
+    let (mut at, mut scratch) = (0, Vec::new());
+    let by_place = column_names(columns.iter().map(|_| &b""[..]));
+    let needs_none = columns.iter().map(|column| &column.name).eq(&by_place);
+    // Each with where it begins.
+    let mut above: Vec<(Vec<Vec<u8>>, usize)> = Vec::new();
+    for _ in 0..RECORDS {
+        let (record, next) = match read(options, bytes, at, eof, &mut scratch) {
+            Read::Record(record, next) => (record, next),
+            Read::Incomplete => return Found::Incomplete,
+            Read::Malformed => return Found::None,
+        };
+        let names = column_names(record.iter().map(Vec::as_slice));
+        if names_columns(&names, &record, columns) {
+            return match read(options, bytes, next, eof, &mut scratch) {
+                Read::Record(units, behind) if is_units(&names, &units, columns) => {
+                    Found::Header(names, behind)
+                }
+                Read::Incomplete => Found::Incomplete,
+                _ => Found::Header(names, next),
+            };
+        }
+        if needs_none {
+            above.push((record, at));
+            let records = above.iter().map(|(record, _)| record.iter().map(Vec::as_slice));
+            let (titles, has_row) = count_titles(records, columns.len());
+            if has_row || above.len() == RECORDS || eof && next >= bytes.len() {
+                return Found::Header(by_place, above.get(titles).map_or(next, |(_, begin)| *begin));
+            }
+        }
+        at = next;
+        if at >= bytes.len() {
+            return if eof { Found::None } else { Found::Incomplete };
+        }
+    }
+    Found::None
+}
+
+fn is_units(names: &[String], record: &[Vec<u8>], columns: &[Field]) -> bool {
+    let is_typed = |name: &String| {
+        let column = columns.iter().find(|column| column.name == *name);
+        column
+            .is_some_and(|column| !matches!(column.data_type.kind, TypeKind::Char(_) | TypeKind::Varchar(_)))
+    };
+    is_row_of_units(record.iter().zip(names).map(|(text, name)| (text.as_slice(), is_typed(name))))
+}

@@ -1,0 +1,125 @@
+//! What a malformed record looks like, to a person: a header, fields that are separated by another character, an empty line.
+
+use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::text::number::trim;
+
+use super::CsvOptions;
+use super::scan::{Scan, scan_field};
+use super::values::push_value;
+use crate::column::Column;
+
+/// What skips a header.
+pub(super) const SKIP_HEADER: &str = "'csv.ignore-first-line' = 'true' skips it";
+
+/// What may separate fields, as an option and as it is written there.
+const DELIMITERS: [(u8, &str); 4] = [(b',', ","), (b';', ";"), (b'\t', "\\t"), (b'|', "|")];
+
+/// The values of a record, as far as they can be told.
+fn values(options: &CsvOptions, record: &[u8]) -> Vec<Vec<u8>> {
+    let (mut values, mut at, mut scratch) = (Vec::new(), 0, Vec::new());
+    while let Ok((Scan::Field(end), is_unescaped)) = scan_field(options, record, at, true, &mut scratch) {
+        values.push(if is_unescaped { scratch.clone() } else { record[at..end].to_vec() });
+        if record.get(end) != Some(&options.delimiter) {
+            break;
+        }
+        at = end + 1;
+    }
+    values
+}
+
+/// Letters and digits alone: `Order ID` is `order_id`.
+fn plain(name: &str) -> String {
+    name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
+}
+
+/// Whether most values of a record are the names of columns.
+fn names_columns(columns: &[Field], values: &[Vec<u8>]) -> bool {
+    let is_name = |value: &&Vec<u8>| {
+        let name = plain(&String::from_utf8_lossy(value));
+        columns.iter().any(|column| plain(&column.name) == name)
+    };
+    values.iter().filter(is_name).count() * 2 > values.len()
+}
+
+/// Whether a first line is a header: it names columns, or has words where numbers and times should be.
+pub(super) fn is_header(options: &CsvOptions, columns: &[Field], record: &[u8]) -> bool {
+    let values = values(options, record);
+    let is_text = |kind: &TypeKind| {
+        matches!(
+            kind,
+            TypeKind::Char(_) | TypeKind::Varchar(_) | TypeKind::Binary(_) | TypeKind::Varbinary(_)
+        )
+    };
+    let is_word = |value: &[u8], column: &Field| {
+        let value = trim(value);
+        let is_boolean = value.eq_ignore_ascii_case(b"true") || value.eq_ignore_ascii_case(b"false");
+        value.first().is_some_and(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii())
+            && !is_null(value)
+            && options.null_literal.as_deref() != Some(value)
+            && match column.data_type.kind {
+                TypeKind::Boolean => !is_boolean,
+                _ => !push_value(&mut Column::new(&column.data_type), value, options),
+            }
+    };
+    let mut others =
+        values.iter().zip(columns).filter(|(_, column)| !is_text(&column.data_type.kind)).peekable();
+    names_columns(columns, &values)
+        || values.len() == columns.len()
+            && others.peek().is_some()
+            && others.all(|(value, column)| is_word(value, column))
+            && values.iter().all(|value| !trim(value).is_empty())
+}
+
+/// Whether a value is one of those that programs write where there is none.
+fn is_null(value: &[u8]) -> bool {
+    let usual: [&[u8]; 8] = [b"", b"null", b"none", b"na", b"n/a", b"nan", b"\\N", b"-"];
+    usual.iter().any(|null| value.eq_ignore_ascii_case(null))
+}
+
+/// What may help with a value that is not of its column's type.
+pub(super) fn null_advice(options: &CsvOptions, value: &[u8]) -> String {
+    if options.null_literal.is_some() || !is_null(value) {
+        return String::new();
+    }
+    format!(" ('csv.null-literal' = '{}' reads it as NULL)", String::from_utf8_lossy(value))
+}
+
+/// How many values are of their columns' types.
+fn fitting(options: &CsvOptions, columns: &[Field], values: &[Vec<u8>]) -> usize {
+    let fits = |(value, column): &(&Vec<u8>, &Field)| {
+        push_value(&mut Column::new(&column.data_type), value, options)
+    };
+    values.iter().zip(columns).filter(fits).count()
+}
+
+/// What may help with a malformed record. `is_first`: it is the first of its file.
+pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_first: bool) -> String {
+    if trim(record).is_empty() {
+        return ": the line is empty ('csv.allow-comments' = 'true' skips empty lines)".into();
+    }
+    if record.starts_with(b"#") && !options.allow_comments {
+        return ": it looks like a comment ('csv.allow-comments' = 'true' skips it)".into();
+    }
+    let divided = |delimiter| values(&CsvOptions { delimiter, ..options.clone() }, record);
+    let own = divided(options.delimiter);
+    let is_better = |values: Vec<Vec<u8>>| match (values.len(), own.len()) {
+        (1, _) => false,
+        (count, found) if count == columns.len() && found == count => {
+            fitting(options, columns, &values) > fitting(options, columns, &own)
+        }
+        (count, found) => count == columns.len() || found == 1,
+    };
+    let other = DELIMITERS.iter().find(|(byte, _)| *byte != options.delimiter && is_better(divided(*byte)));
+    match other {
+        Some((_, shown)) => {
+            format!(": its fields seem to be separated by '{shown}' (set 'csv.field-delimiter' = '{shown}')")
+        }
+        None if is_first && is_header(options, columns, record) => {
+            format!(": it looks like a header ({SKIP_HEADER})")
+        }
+        None if !is_first && names_columns(columns, &own) => {
+            ": it looks like a header, and is not the first line of its file: remove it, and what stands before it".into()
+        }
+        None => String::new(),
+    }
+}

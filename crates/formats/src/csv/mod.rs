@@ -1,0 +1,258 @@
+//! `csv`: Flink's format, that is Jackson's reading and writing of RFC 4180.
+//!
+//! A field is quoted when its first byte is the quote character; a quote inside an unquoted field stands for itself.
+//! A record ends with `\n`, `\r\n` or `\r`. A record with fewer fields than columns is an error, as is one with more.
+mod decode;
+mod encode;
+mod ends;
+mod fast;
+mod header;
+mod hints;
+mod notes;
+mod records;
+mod scan;
+mod sums;
+mod units;
+mod values;
+
+use streamkeeper_text::Charset;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{Field, TypeKind};
+use streamkeeper_types::text::written::{DateOrder, Written};
+
+use crate::declared::{Declared, flag, text};
+use crate::file::workbook::SheetName;
+use crate::infinity::Infinity;
+use crate::options::Options;
+pub use decode::CsvDecoder;
+pub use encode::CsvEncoder;
+pub(crate) use header::{column_names, count_titles, names_columns};
+pub(crate) use notes::{TAIL_BYTES, notes};
+pub(crate) use records::Records;
+pub use scan::end_of_records;
+pub(crate) use units::is_row_of_units;
+pub(crate) use values::type_name;
+
+pub(crate) const OPTIONS: &[Declared] = &[
+    text("field-delimiter", "`,`", ""),
+    text("quote-character", "`\"`", ""),
+    flag("disable-quote-character", "false", "quotes are characters as others"),
+    text("escape-character", "none", ""),
+    text("null-literal", "none", "text that means NULL"),
+    text("array-element-delimiter", "`;`", ""),
+    flag("allow-comments", "false", "skip lines that start with `#`, and empty lines"),
+    flag(
+        "ignore-first-line",
+        "false",
+        "skip the header, the first record of each file. For `filesystem` only",
+    ),
+    flag(
+        "columns-by-name",
+        "false",
+        "finds the columns by the names in each file's header, wherever that stands. What a file or a line lacks is NULL. Lines above the header, \
+         empty ones, one of units below it, and totals and notes at the end are no rows. Columns called `column0`, `column1`, … need no header. For `filesystem` only; an addition to Flink",
+    ),
+    flag(
+        "trim-blanks",
+        "false",
+        "blanks around a value are no part of it, nor those before a quote; an addition to Flink",
+    ),
+    text(
+        "decimal-separator",
+        "none",
+        "`,` or `.`: numbers may have marks between thousands and signs of currencies, as in `1.234,50 €`; an addition to Flink",
+    ),
+    text(
+        "decimal-separator.except",
+        "none",
+        "columns whose numbers have the other one, with `;` between their names; an addition to Flink",
+    ),
+    text(
+        "date-order",
+        "none",
+        "`DMY`, `MDY` or `YMD`: dates and times are read in any usual form, as `31.12.2025`, `12/31/25 1:30 PM` or \
+         `2025-12-31T10:00:00+01:00`; an addition to Flink",
+    ),
+    text(
+        "charset",
+        "`UTF-8`",
+        "of files that are no Unicode, such as `windows-1252`. For `filesystem` only; an addition to Flink",
+    ),
+    text(
+        "sheet",
+        "the first with a table",
+        "of a workbook (`.xlsx`, `.xls`, `.ods`), which is read as the CSV of one of its sheets; an addition to Flink",
+    ),
+    flag("ignore-parse-errors", "false", ""),
+    flag("write-bigdecimal-in-scientific-notation", "true", ""),
+];
+
+/// The option that names columns with the other decimal separator.
+pub(crate) const OTHER_DECIMAL: &str = "csv.decimal-separator.except";
+
+/// Flink's `csv.*` options.
+#[derive(Debug, Clone)]
+pub struct CsvOptions {
+    pub delimiter: u8,
+    pub quote: Option<u8>,
+    pub escape: Option<u8>,
+    pub allow_comments: bool,
+    /// Of each file.
+    pub ignore_first_line: bool,
+    pub ignore_parse_errors: bool,
+    pub null_literal: Option<Vec<u8>>,
+    pub array_delimiter: Vec<u8>,
+    pub scientific: bool,
+    /// Doubles are written for people.
+    pub plain_doubles: bool,
+    /// Columns are found by the names in each file's header.
+    pub by_name: bool,
+    /// Blanks around values are no part of them.
+    pub trims: bool,
+    /// How numbers and dates are written.
+    pub written: Written,
+    /// The columns that have the other decimal separator.
+    pub other_decimal: Vec<String>,
+    pub charset: Charset,
+    /// Of a workbook; `None`: the first one that has a table.
+    pub sheet: Option<SheetName>,
+    /// The types were inferred: a value that they would change is malformed, and an empty line is no row.
+    pub exact: bool,
+    /// But a time may have more digits than its column.
+    pub cuts_times: bool,
+    /// The rows are a database's: what becomes of times that a column does not hold.
+    pub infinity: Option<Infinity>,
+}
+
+impl Default for CsvOptions {
+    fn default() -> Self {
+        Self {
+            delimiter: b',',
+            quote: Some(b'"'),
+            escape: None,
+            allow_comments: false,
+            ignore_first_line: false,
+            ignore_parse_errors: false,
+            null_literal: None,
+            array_delimiter: b";".to_vec(),
+            scientific: true,
+            plain_doubles: false,
+            by_name: false,
+            trims: false,
+            written: Written::default(),
+            other_decimal: Vec::new(),
+            charset: Charset::UTF_8,
+            sheet: None,
+            exact: false,
+            cuts_times: false,
+            infinity: None,
+        }
+    }
+}
+
+impl CsvOptions {
+    /// How the numbers and dates of a column are written.
+    pub(crate) fn written_in(&self, column: &str) -> Written {
+        if self.other_decimal.iter().any(|name| name == column) {
+            self.written.with_other_decimal()
+        } else {
+            self.written
+        }
+    }
+
+    pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        let disabled = options.bool("csv.disable-quote-character", false)?;
+        if disabled && options.get("csv.quote-character").is_some() {
+            return Err(ConnectorError::invalid(
+                "Format cannot define a quote character and disabled quote character at the same time: drop \
+                 'csv.quote-character' or 'csv.disable-quote-character'.",
+            ));
+        }
+        let quote = options.character("csv.quote-character", Some(b'"'))?;
+        let array_delimiter = options.get("csv.array-element-delimiter").unwrap_or(";").as_bytes().to_vec();
+        if array_delimiter.is_empty() {
+            return Err(options.invalid("csv.array-element-delimiter", "", "at least one character"));
+        }
+        let is_files = options.is_of("filesystem");
+        let charset = match options.get("csv.charset") {
+            Some(name) if is_files => Charset::named(name)
+                .ok_or_else(|| options.invalid("csv.charset", name, "an encoding such as windows-1252"))?,
+            _ => Charset::UTF_8,
+        };
+        let sheet = match options.get("csv.sheet") {
+            Some(name) if is_files => Some(
+                SheetName::new(name)
+                    .ok_or_else(|| options.invalid("csv.sheet", name, "the name of a sheet"))?,
+            ),
+            _ => None,
+        };
+        Ok(Self {
+            delimiter: options.character("csv.field-delimiter", Some(b','))?.unwrap_or(b','),
+            quote: quote.filter(|_| !disabled),
+            escape: options.character("csv.escape-character", None)?,
+            allow_comments: options.bool("csv.allow-comments", false)?,
+            ignore_first_line: is_files && options.bool("csv.ignore-first-line", false)?,
+            ignore_parse_errors: options.bool("csv.ignore-parse-errors", false)?,
+            null_literal: options.get("csv.null-literal").map(|text| text.as_bytes().to_vec()),
+            array_delimiter,
+            scientific: options.bool("csv.write-bigdecimal-in-scientific-notation", true)?,
+            plain_doubles: false,
+            by_name: is_files && options.bool("csv.columns-by-name", false)?,
+            trims: options.bool("csv.trim-blanks", false)?,
+            written: written(options)?,
+            other_decimal: options
+                .get(OTHER_DECIMAL)
+                .into_iter()
+                .flat_map(|names| names.split(';'))
+                .map(str::to_owned)
+                .collect(),
+            charset,
+            sheet,
+            exact: false,
+            cuts_times: false,
+            infinity: None,
+        })
+    }
+}
+
+/// How numbers and dates are written, if the options say so.
+fn written(options: &Options<'_>) -> Result<Written, ConnectorError> {
+    let decimal = match options.get("csv.decimal-separator") {
+        None => None,
+        Some(text @ ("," | ".")) => text.bytes().next(),
+        Some(other) => return Err(options.invalid("csv.decimal-separator", other, "',' or '.'")),
+    };
+    let dates = options.get("csv.date-order").map(|text| {
+        let known = DateOrder::ALL.iter().find(|(name, _)| name.eq_ignore_ascii_case(text));
+        known
+            .map(|(_, order)| *order)
+            .ok_or_else(|| options.invalid("csv.date-order", text, "one of YMD, DMY, MDY"))
+    });
+    Ok(Written { decimal, dates: dates.transpose()? })
+}
+
+/// Refuses columns that a CSV field cannot hold.
+pub(crate) fn check(columns: &[Field]) -> Result<(), ConnectorError> {
+    for column in columns {
+        let nested = match &column.data_type.kind {
+            TypeKind::Array(item) => is_nested(&item.kind),
+            TypeKind::Row(fields) => fields.iter().any(|field| is_nested(&field.data_type.kind)),
+            other => is_nested(other),
+        };
+        if nested {
+            return Err(ConnectorError::invalid(format!(
+                "column `{}`: the csv format does not support type {}; use the json format for nested values",
+                column.name, column.data_type
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn is_nested(kind: &TypeKind) -> bool {
+    use TypeKind as T;
+    matches!(kind, T::Array(_) | T::Map(..) | T::Multiset(_) | T::Row(_) | T::Null)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,158 @@
+//! Where a field ends, whatever it holds: quotes, escapes, line ends.
+
+use memchr::memchr3;
+
+use super::CsvOptions;
+
+/// How far a field or a record reaches.
+pub(super) enum Scan {
+    /// Up to the delimiter or line end at this position (or the end of the input).
+    Field(usize),
+    /// It goes on after the bytes at hand.
+    Incomplete,
+}
+
+/// Where scanning stopped, and why.
+pub(super) type Malformed = (usize, String);
+
+/// Finds the end of the field at `at`. True: its value is in `scratch`, without quotes and escapes.
+pub(super) fn scan_field(
+    options: &CsvOptions,
+    bytes: &[u8],
+    at: usize,
+    eof: bool,
+    scratch: &mut Vec<u8>,
+) -> Result<(Scan, bool), Malformed> {
+    let mut at = at;
+    if options.trims {
+        // A quote behind blanks begins a value, too.
+        let blanks = bytes.get(at..).unwrap_or_default().iter().take_while(|byte| **byte == b' ').count();
+        if options.quote.is_some() && options.quote == bytes.get(at + blanks).copied() {
+            at += blanks;
+        }
+    }
+    let incomplete = |eof: bool| if eof { Scan::Field(bytes.len()) } else { Scan::Incomplete };
+    if at >= bytes.len() {
+        return Ok((incomplete(eof), false));
+    }
+    if options.quote == Some(bytes[at]) {
+        return quoted_field(options, bytes, at, eof, scratch).map(|scan| (scan, true));
+    }
+    let Some(escape) = options.escape else {
+        let end = memchr3(options.delimiter, b'\n', b'\r', &bytes[at..]);
+        return Ok((end.map_or_else(|| incomplete(eof), |end| Scan::Field(at + end)), false));
+    };
+    scratch.clear();
+    let mut i = at;
+    while i < bytes.len() {
+        match bytes[i] {
+            byte if byte == escape => {
+                let Some(next) = bytes.get(i + 1) else { break };
+                scratch.push(unescape(*next));
+                i += 2;
+            }
+            byte if byte == options.delimiter || byte == b'\n' || byte == b'\r' => {
+                return Ok((Scan::Field(i), true));
+            }
+            byte => {
+                scratch.push(byte);
+                i += 1;
+            }
+        }
+    }
+    if eof && i < bytes.len() {
+        return Err((bytes.len(), "an escape character ends the file".into()));
+    }
+    Ok((incomplete(eof), true))
+}
+
+/// Where the last record of a text ends that is all there; 0: there is none.
+pub fn end_of_records(options: &CsvOptions, bytes: &[u8]) -> usize {
+    let last_line = || memchr::memrchr(b'\n', bytes).map_or(0, |end| end + 1);
+    let special = [options.quote, options.escape];
+    if !special.into_iter().flatten().any(|byte| memchr::memchr(byte, bytes).is_some()) {
+        return last_line();
+    }
+    // A line may end within quotes.
+    let (mut at, mut end, mut scratch) = (0, 0, Vec::new());
+    while let Ok((Scan::Field(to), _)) = scan_field(options, bytes, at, false, &mut scratch) {
+        match bytes.get(to..) {
+            Some([b'\n', ..]) => end = to + 1,
+            Some([b'\r', b'\n', ..]) => end = to + 2,
+            Some([b'\r', _, ..]) => end = to + 1,
+            Some([byte, ..]) if *byte == options.delimiter => {
+                at = to + 1;
+                continue;
+            }
+            _ => break,
+        }
+        at = end;
+    }
+    end
+}
+
+/// What a character after the escape character stands for.
+fn unescape(byte: u8) -> u8 {
+    match byte {
+        b'0' => b'\0',
+        b'n' => b'\n',
+        b'r' => b'\r',
+        b't' => b'\t',
+        other => other,
+    }
+}
+
+fn quoted_field(
+    options: &CsvOptions,
+    bytes: &[u8],
+    at: usize,
+    eof: bool,
+    scratch: &mut Vec<u8>,
+) -> Result<Scan, Malformed> {
+    let quote = bytes[at];
+    let escape = options.escape.unwrap_or(quote);
+    scratch.clear();
+    let mut i = at + 1;
+    loop {
+        let Some(found) = memchr::memchr2(quote, escape, &bytes[i..]) else {
+            return if eof {
+                Err((bytes.len(), "a quoted value is never closed".into()))
+            } else {
+                Ok(Scan::Incomplete)
+            };
+        };
+        scratch.extend_from_slice(&bytes[i..i + found]);
+        i += found;
+        let next = bytes.get(i + 1).copied();
+        if next.is_none() && !eof {
+            return Ok(Scan::Incomplete);
+        }
+        if bytes[i] == quote && next == Some(quote) {
+            scratch.push(quote);
+            i += 2;
+        } else if bytes[i] == quote {
+            break;
+        } else {
+            let Some(next) = next else {
+                return Err((bytes.len(), "an escape character ends the file".into()));
+            };
+            scratch.push(unescape(next));
+            i += 2;
+        }
+    }
+    // Blanks may stand between the closing quote and the delimiter.
+    let mut end = i + 1;
+    while end < bytes.len() && bytes[end] == b' ' && options.delimiter != b' ' {
+        end += 1;
+    }
+    match bytes.get(end) {
+        None if eof => Ok(Scan::Field(end)),
+        None => Ok(Scan::Incomplete),
+        Some(b'\n' | b'\r') => Ok(Scan::Field(end)),
+        Some(byte) if *byte == options.delimiter => Ok(Scan::Field(end)),
+        Some(byte) => {
+            let (expected, found) = (char::from(options.delimiter), char::from(*byte));
+            Err((end, format!("expected the delimiter '{expected}' after the closing quote, not '{found}'")))
+        }
+    }
+}

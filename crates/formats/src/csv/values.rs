@@ -1,0 +1,156 @@
+//! The value of a field, appended to its column.
+
+use streamkeeper_text::base64;
+use streamkeeper_types::text::number::trim;
+use streamkeeper_types::text::time::{TimestampFormat, civil_from_days, parse_lenient_date};
+use streamkeeper_types::text::written::{Written, is_dash, number};
+
+use super::CsvOptions;
+use crate::codec::Doubt;
+use crate::column::Column;
+use crate::value_types::keeps;
+
+/// Appends a field's value, in whatever form the options say that it is written; false when it is not one of the column's type.
+pub(super) fn push_written(
+    column: &mut Column,
+    name: &str,
+    value: &[u8],
+    options: &CsvOptions,
+    plain: &mut Vec<u8>,
+) -> bool {
+    let value = match (&*column, options.written_in(name)) {
+        (Column::Date(_) | Column::Timestamp { .. }, Written { dates: Some(order), .. }) => {
+            return column.push_written_time(value, order, options.cuts_times || !options.exact);
+        }
+        (_, Written { decimal: Some(decimal), .. }) if column.is_number() && !is_word(value) => {
+            if is_dash(value) {
+                column.push_null();
+                return true;
+            }
+            plain.clear();
+            if number(value, decimal, plain).is_none() {
+                return false;
+            }
+            plain
+        }
+        _ => value,
+    };
+    let may_lose = !options.exact || options.cuts_times && matches!(column, Column::Timestamp { .. });
+    (may_lose || keeps(column, value)) && push_value(column, value, options)
+}
+
+/// `NaN` and `Infinity` are numbers, too.
+fn is_word(value: &[u8]) -> bool {
+    matches!(trim(value), b"NaN" | b"Infinity" | b"-Infinity")
+}
+
+/// What became of a value that Flink takes, though it is none of the column's type.
+pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(Doubt, &'static str)> {
+    match column {
+        Column::Decimal { values, .. } if values.ends_with_null() => Some((Doubt::Overflow, "NULL")),
+        Column::Boolean(_) => {
+            let value = trim(value);
+            let is_boolean = value.eq_ignore_ascii_case(b"true") || value.eq_ignore_ascii_case(b"false");
+            (!is_boolean).then_some((Doubt::Boolean, "FALSE"))
+        }
+        // With an order of its parts a date is one of the calendar.
+        Column::Date(days)
+            if value.len() <= 10
+                && value.contains(&b'-')
+                && [b"29", b"30", b"31"].iter().any(|day| value.ends_with(*day)) =>
+        {
+            let (_, _, day) = civil_from_days(i64::from(*days.values.last()?));
+            (day < 29).then_some((Doubt::Day, "one of the next month"))
+        }
+        _ => None,
+    }
+}
+
+/// Appends a field's value; false when it is not one of the column's type.
+pub(super) fn push_value(column: &mut Column, value: &[u8], options: &CsvOptions) -> bool {
+    match column {
+        Column::Text(c) => {
+            c.push(value);
+            true
+        }
+        Column::Binary(c) => {
+            let ok = base64::decode(value, &mut c.values);
+            if ok {
+                c.close();
+            }
+            ok
+        }
+        Column::Boolean(c) => {
+            c.values.push(trim(value).eq_ignore_ascii_case(b"true"));
+            true
+        }
+        Column::Date(c) => parse_lenient_date(value).map(|days| c.values.push(days as i32)).is_some(),
+        Column::Time(_) => column.push_time(value, TimestampFormat::Sql),
+        Column::Timestamp { .. } => column.push_time(trim(value), TimestampFormat::Sql),
+        Column::List { item, .. } => {
+            let ok = elements(value, options).all(|element| push_element(item, element, options));
+            column.close_row();
+            ok
+        }
+        Column::Row { .. } if value.is_empty() => {
+            column.push_null();
+            true
+        }
+        Column::Row { fields, .. } => {
+            // As in Flink, further elements do not count, and missing ones are an error or NULL.
+            let mut elements = elements(value, options);
+            let ok = fields.iter_mut().all(|field| match elements.next() {
+                Some(element) => push_element(field, element, options),
+                None => {
+                    field.push_null();
+                    options.ignore_parse_errors
+                }
+            });
+            column.close_row();
+            ok
+        }
+        // Alone among the numbers, a decimal allows no blanks around it.
+        Column::Decimal { .. } => column.push_number(value),
+        _ => column.push_number(trim(value)),
+    }
+}
+
+/// The elements of an array or a row; an empty text has none.
+fn elements<'a>(value: &'a [u8], options: &'a CsvOptions) -> impl Iterator<Item = &'a [u8]> {
+    let mut rest = (!value.is_empty()).then_some(value);
+    std::iter::from_fn(move || {
+        let text = rest.take()?;
+        let Some(at) = memchr::memmem::find(text, &options.array_delimiter) else { return Some(text) };
+        rest = Some(&text[at + options.array_delimiter.len()..]);
+        Some(&text[..at])
+    })
+}
+
+fn push_element(column: &mut Column, element: &[u8], options: &CsvOptions) -> bool {
+    if options.null_literal.as_deref() == Some(element) {
+        column.push_null();
+        return true;
+    }
+    push_value(column, element, options)
+}
+
+pub(crate) fn type_name(column: &Column) -> &'static str {
+    match column {
+        Column::Boolean(_) => "a BOOLEAN",
+        Column::TinyInt(_) => "a TINYINT",
+        Column::SmallInt(_) => "a SMALLINT",
+        Column::Int(_) => "an INT",
+        Column::BigInt(_) => "a BIGINT",
+        Column::Float(_) => "a FLOAT",
+        Column::Double(_) => "a DOUBLE",
+        Column::Decimal { .. } => "a DECIMAL",
+        Column::Date(_) => "a DATE (yyyy-MM-dd)",
+        Column::Time(_) => "a TIME (HH:mm:ss)",
+        Column::Timestamp { zoned: false, .. } => "a TIMESTAMP (yyyy-MM-dd HH:mm:ss[.fraction])",
+        Column::Timestamp { .. } => "a TIMESTAMP_LTZ (yyyy-MM-dd HH:mm:ss[.fraction]Z)",
+        Column::Binary(_) => "base64",
+        Column::List { .. } => "an ARRAY of the declared type",
+        Column::Row { .. } => "a ROW of the declared type",
+        _ => "of the declared type",
+    }
+}

@@ -1,0 +1,167 @@
+//! Rows out of documents: each is a message or a znode by itself, not a line of a file.
+
+use arrow::array::ArrayRef;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::schema::Field;
+
+use super::column::Column;
+use super::raw::{self, RawOptions};
+use crate::codec::{Decoder, Doubt, Unreadable};
+use crate::format::Format;
+
+/// Collects the rows of documents in one format.
+pub struct Documents {
+    values: Values,
+    /// A line end in a document means nothing.
+    joins_lines: bool,
+    is_text: bool,
+    /// A document has to be UTF-8. Otherwise that is found out for all rows at once.
+    is_checked: bool,
+    scratch: Vec<u8>,
+    doubts: Vec<(Doubt, String)>,
+}
+
+enum Values {
+    /// The whole document is the one column's value, if it is read, as often as it is.
+    Raw {
+        options: RawOptions,
+        column: Option<Column>,
+        copies: usize,
+        rows: usize,
+    },
+    Records(Box<dyn Decoder>),
+}
+
+impl Documents {
+    /// Documents with these columns, of which the projection is kept.
+    pub fn new(format: &Format, columns: &[Field], projection: &[usize]) -> Self {
+        let values = match format {
+            Format::Raw(options) => {
+                let column = projection.first().map(|i| Column::new(&columns[*i].data_type));
+                Values::Raw { options: options.clone(), column, copies: projection.len(), rows: 0 }
+            }
+            format => Values::Records(format.decoder(columns, projection)),
+        };
+        Self {
+            values,
+            joins_lines: matches!(format, Format::Json(_) | Format::Changes(_)),
+            is_text: matches!(format, Format::Csv(_) | Format::Json(_) | Format::Changes(_)),
+            is_checked: false,
+            scratch: Vec::new(),
+            doubts: Vec::new(),
+        }
+    }
+
+    /// The same, where it has to be known of each document whether it can be read.
+    pub fn checked(mut self) -> Self {
+        self.is_checked = self.is_text;
+        self
+    }
+
+    /// Whether a document is a value as it is.
+    #[inline]
+    pub fn is_raw(&self) -> bool {
+        matches!(self.values, Values::Raw { .. })
+    }
+
+    /// Appends the rows of a document, all or none, and tells how many there are.
+    pub fn push(&mut self, document: &[u8]) -> Result<usize, Unreadable> {
+        match &mut self.values {
+            Values::Raw { options, column, rows, .. } => {
+                if let Some(column) = column {
+                    raw::push(column, document, options).map_err(Unreadable::Malformed)?;
+                }
+                *rows += 1;
+                Ok(1)
+            }
+            Values::Records(decoder) => {
+                if self.is_checked
+                    && let Err(error) = std::str::from_utf8(document)
+                {
+                    let at = error.valid_up_to();
+                    return Err(Unreadable::Malformed(format!("byte {at} is not UTF-8")));
+                }
+                decoder.prepare(document)?;
+                let before = decoder.rows();
+                let has_lines = self.joins_lines && memchr::memchr2(b'\n', b'\r', document).is_some();
+                let document = if has_lines {
+                    self.scratch.clear();
+                    let joined = |byte: &u8| if matches!(byte, b'\n' | b'\r') { b' ' } else { *byte };
+                    self.scratch.extend(document.iter().map(joined));
+                    &self.scratch
+                } else {
+                    document
+                };
+                let decoded = decoder.decode(document, true, document.len(), usize::MAX);
+                decoded.map_err(|error| {
+                    decoder.take_back(before);
+                    Unreadable::Malformed(error.reason)
+                })?;
+                let doubts = decoder.take_doubts();
+                if !doubts.is_empty() {
+                    self.doubts.extend(doubts.into_iter().map(|(doubt, about)| (doubt, about.reason)));
+                }
+                Ok(decoder.rows() - before)
+            }
+        }
+    }
+
+    /// Rows collected.
+    #[inline]
+    pub fn rows(&self) -> usize {
+        match &self.values {
+            Values::Raw { rows, .. } => *rows,
+            Values::Records(decoder) => decoder.rows(),
+        }
+    }
+
+    /// Forgets all but the first `rows` rows.
+    pub fn take_back(&mut self, rows: usize) {
+        match &mut self.values {
+            Values::Raw { column, rows: collected, .. } => {
+                column.iter_mut().for_each(|column| column.truncate(rows));
+                *collected = rows;
+            }
+            Values::Records(decoder) => decoder.take_back(rows),
+        }
+    }
+
+    /// Whether there is something to say of the documents since the last call of [`Documents::take_doubts`].
+    #[inline]
+    pub fn has_doubts(&self) -> bool {
+        !self.doubts.is_empty()
+    }
+
+    /// What that is, each kind once.
+    pub fn take_doubts(&mut self) -> Vec<(Doubt, String)> {
+        std::mem::take(&mut self.doubts)
+    }
+
+    /// Bytes held by the rows collected.
+    pub fn num_bytes(&self) -> usize {
+        match &self.values {
+            Values::Raw { column, .. } => column.as_ref().map_or(0, Column::num_bytes),
+            Values::Records(decoder) => decoder.num_bytes(),
+        }
+    }
+
+    /// Malformed documents that were left out, and malformed fields that became NULL, since the last call.
+    pub fn take_skipped(&mut self) -> u64 {
+        match &mut self.values {
+            Values::Raw { .. } => 0,
+            Values::Records(decoder) => decoder.take_skipped(),
+        }
+    }
+
+    /// The rows collected: the projection, and the row kinds of a change log behind it.
+    pub fn finish(&mut self) -> OperatorResult<Vec<ArrayRef>> {
+        match &mut self.values {
+            Values::Raw { column, copies, rows, .. } => {
+                *rows = 0;
+                let array = column.as_mut().map(Column::finish).transpose()?;
+                Ok(array.into_iter().flat_map(|array| std::iter::repeat_n(array, *copies)).collect())
+            }
+            Values::Records(decoder) => Ok(decoder.finish()?.columns().to_vec()),
+        }
+    }
+}

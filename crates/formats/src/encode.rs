@@ -1,0 +1,288 @@
+//! Rows as text or as a file, for whoever has them in hand: CSV, JSON lines, Parquet, Arrow, workbooks, and the lines of the print connector.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Float64Type, Schema};
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::text::number::write_plain_f64;
+use streamkeeper_types::text::time::TimestampFormat;
+
+use crate::cells::Column;
+use crate::codec::Encoder;
+use crate::csv::{self, CsvEncoder, CsvOptions};
+use crate::ipc::{IpcEncoder, IpcForm};
+use crate::json::{self, JsonEncoder, JsonOptions, MapNullKey};
+use crate::parquet::{ParquetEncoder, ParquetOptions, sql_type};
+use crate::print::{cell_texts, print_batch, spelled};
+#[cfg(feature = "xlsx")]
+use crate::workbook::WorkbookEncoder;
+
+/// A form of rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TextForm {
+    /// A line with the names, then a line per row. NULL is nothing, an empty text is `""`.
+    Csv,
+    /// The same with tabs between the values.
+    Tsv,
+    /// CSV as Excel opens it where a number has a decimal comma: with `;` between the values, and a byte order mark.
+    ExcelCsv,
+    /// An object per line.
+    Json,
+    /// `+I[1, a, null]`: the only form that shows row kinds.
+    Changelog,
+    /// A whole Parquet file.
+    Parquet,
+    /// A stream of Arrow's record batches.
+    Arrow,
+    /// The same, with the kind of each row in a first column `op`.
+    ArrowChanges,
+    /// A whole Arrow file.
+    ArrowFile,
+    /// A whole workbook, with the names in its first row.
+    Workbook,
+}
+
+/// A number as people write it, `124995000.0` and not `1.24995E8`.
+pub fn plain_number(value: f64) -> String {
+    let mut text = Vec::new();
+    write_plain_f64(value, &mut text);
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+/// The columns of a table that has what is in batches of this schema; `None` in the place of one that no type of SQL holds.
+pub fn columns_of(schema: &Schema) -> Vec<Option<Field>> {
+    let column =
+        |field: &Arc<ArrowField>| Some(Field::new(field.name(), sql_type(field.data_type())?.into()));
+    schema.fields().iter().map(column).collect()
+}
+
+/// Writes rows of certain columns in one form.
+pub struct RowEncoder {
+    names: Vec<String>,
+    kinds: Vec<TypeKind>,
+    rows: Rows,
+    has_header: bool,
+    is_for_excel: bool,
+}
+
+enum Rows {
+    Text(Box<dyn Encoder>),
+    File(Box<ParquetEncoder>),
+    Arrow(Box<IpcEncoder>),
+    #[cfg(feature = "xlsx")]
+    Workbook(Box<WorkbookEncoder>),
+    /// The only ones that are shown with their kinds.
+    Changes,
+}
+
+impl RowEncoder {
+    /// An encoder of rows with `columns`.
+    ///
+    /// # Errors
+    /// When the form has nothing for the type of a column.
+    pub fn new(form: TextForm, columns: &[Field]) -> Result<Self, ConnectorError> {
+        let rows = match form {
+            TextForm::Csv | TextForm::Tsv | TextForm::ExcelCsv => {
+                csv::check(columns)?;
+                let delimiter = match form {
+                    TextForm::Tsv => b'\t',
+                    TextForm::ExcelCsv => b';',
+                    _ => b',',
+                };
+                let options =
+                    CsvOptions { delimiter, scientific: false, plain_doubles: true, ..CsvOptions::default() };
+                Rows::Text(Box::new(CsvEncoder::new(options, columns).with_quoted_empty_texts()))
+            }
+            TextForm::Json => {
+                json::check(columns)?;
+                let options =
+                    JsonOptions { plain_decimals: true, plain_doubles: true, ..JsonOptions::default() };
+                Rows::Text(Box::new(JsonEncoder::new(options, columns)))
+            }
+            TextForm::Parquet => {
+                let columns: Vec<Field> = columns.iter().map(spelled_column).collect();
+                Rows::File(Box::new(ParquetEncoder::new(ParquetOptions::for_all(), &columns)))
+            }
+            TextForm::Arrow => Rows::Arrow(Box::new(IpcEncoder::new(IpcForm::Stream, columns))),
+            TextForm::ArrowChanges => Rows::Arrow(Box::new(IpcEncoder::new(IpcForm::Changes, columns))),
+            TextForm::ArrowFile => Rows::Arrow(Box::new(IpcEncoder::new(IpcForm::File, columns))),
+            #[cfg(not(feature = "xlsx"))]
+            TextForm::Workbook => return Err(ConnectorError::invalid(crate::file::workbook::XLSX_DISABLED)),
+            #[cfg(feature = "xlsx")]
+            TextForm::Workbook => {
+                let encoder =
+                    WorkbookEncoder::new(columns).map_err(|e| ConnectorError::invalid(e.to_string()))?;
+                Rows::Workbook(Box::new(encoder))
+            }
+            TextForm::Changelog => Rows::Changes,
+        };
+        Ok(Self {
+            names: columns.iter().map(|column| column.name.clone()).collect(),
+            kinds: columns.iter().map(|column| column.data_type.kind.clone()).collect(),
+            rows,
+            has_header: matches!(form, TextForm::Csv | TextForm::Tsv | TextForm::ExcelCsv),
+            is_for_excel: form == TextForm::ExcelCsv,
+        })
+    }
+
+    /// Appends what comes before the first row.
+    ///
+    /// # Errors
+    /// When the names cannot be written.
+    pub fn begin(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
+        match &mut self.rows {
+            Rows::File(file) => return file.begin_file(),
+            Rows::Arrow(stream) => return stream.begin(out),
+            _ => {}
+        }
+        if !self.has_header {
+            return Ok(());
+        }
+        if self.is_for_excel {
+            out.extend_from_slice("\u{feff}".as_bytes());
+        }
+        let fields: Vec<_> =
+            self.names.iter().map(|name| ArrowField::new(name, ArrowType::Utf8, false)).collect();
+        let names = self.names.iter().map(|name| Arc::new(StringArray::from(vec![name.as_str()])) as _);
+        let names = RecordBatch::try_new(Arc::new(Schema::new(fields)), names.collect())?;
+        match &mut self.rows {
+            Rows::Text(encoder) => encoder.encode(&names, out),
+            _ => Ok(()),
+        }
+    }
+
+    /// Appends all rows of a batch, which may have row kinds behind its columns.
+    ///
+    /// # Errors
+    /// When a value has no text form.
+    pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
+        if let Rows::Arrow(stream) = &mut self.rows {
+            return stream.encode(batch, out);
+        }
+        let mut batch = spelled(batch.clone(), &self.kinds)?;
+        if self.is_for_excel {
+            batch = with_commas(&batch)?;
+        }
+        match &mut self.rows {
+            Rows::Text(encoder) => encoder.encode(&batch, out),
+            Rows::File(file) => file.encode(&batch, out),
+            Rows::Arrow(stream) => stream.encode(&batch, out),
+            #[cfg(feature = "xlsx")]
+            Rows::Workbook(book) => book.add(&batch),
+            Rows::Changes => print_batch(&batch, self.kinds.len(), b"", out),
+        }
+    }
+
+    /// Appends what comes behind the last row.
+    ///
+    /// # Errors
+    /// When a value could not be written.
+    pub fn finish(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
+        match &mut self.rows {
+            Rows::File(file) => file.end_file(out),
+            Rows::Arrow(stream) => stream.end_file(out),
+            #[cfg(feature = "xlsx")]
+            Rows::Workbook(book) => book.finish(out),
+            Rows::Text(_) | Rows::Changes => Ok(()),
+        }
+    }
+}
+
+/// Writes the values of rows as arrays of JSON, with times in the form of ISO 8601: what [`crate::decode`] reads.
+pub struct JsonValues<'a> {
+    columns: Vec<Column<'a>>,
+    options: JsonOptions,
+}
+
+impl<'a> JsonValues<'a> {
+    /// # Errors
+    /// When JSON has no form for the type of a column.
+    pub fn check(columns: &[Field]) -> Result<(), ConnectorError> {
+        json::check(columns)
+    }
+
+    /// # Errors
+    /// When an array is of no type of SQL.
+    pub fn new(arrays: &'a [ArrayRef]) -> OperatorResult<Self> {
+        let options = JsonOptions {
+            timestamps: TimestampFormat::Iso8601,
+            plain_decimals: true,
+            map_null_key: MapNullKey::Literal("null".into()),
+            ..JsonOptions::default()
+        };
+        let columns = arrays.iter().map(|array| Column::new(array.as_ref())).collect::<Result<_, _>>()?;
+        Ok(Self { columns, options })
+    }
+
+    /// Appends those of one row.
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    pub fn write(&self, row: usize, out: &mut Vec<u8>) -> OperatorResult<()> {
+        json::write_array(&self.options, &self.columns, row, out)
+    }
+}
+
+/// Numbers with a fraction as texts with a decimal comma.
+fn with_commas(batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+    let (mut fields, mut arrays) = (batch.schema().fields().to_vec(), batch.columns().to_vec());
+    for (field, array) in fields.iter_mut().zip(&mut arrays) {
+        let texts: Vec<Option<String>> = match array.data_type() {
+            ArrowType::Float64 => {
+                array.as_primitive::<Float64Type>().iter().map(|value| value.map(plain_number)).collect()
+            }
+            ArrowType::Float32 | ArrowType::Decimal128(..) => cell_texts(array)?,
+            _ => continue,
+        };
+        let texts: StringArray =
+            texts.into_iter().map(|text| text.map(|text| text.replace('.', ","))).collect();
+        *field = Arc::new(ArrowField::new(field.name(), ArrowType::Utf8, true));
+        *array = Arc::new(texts);
+    }
+    Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), arrays)?)
+}
+
+/// A column as [`spelled`] gives it.
+fn spelled_column(column: &Field) -> Field {
+    match column.data_type.kind {
+        TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth | TypeKind::Bitmap => {
+            Field::new(column.name.clone(), DataType::string())
+        }
+        _ => column.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::Int64Array;
+
+    use super::*;
+
+    #[test]
+    fn a_null_is_no_empty_text_in_any_form() {
+        let columns =
+            [Field::new("n", TypeKind::BigInt.into()), Field::new("a \"text\"", DataType::string())];
+        let schema = Schema::new(vec![
+            ArrowField::new("n", ArrowType::Int64, true),
+            ArrowField::new("t", ArrowType::Utf8, true),
+        ]);
+        let texts = StringArray::from(vec![Some(""), None, Some("a,\"b\"")]);
+        let numbers = Int64Array::from(vec![Some(1), None, Some(3)]);
+        let rows = RecordBatch::try_new(Arc::new(schema), vec![Arc::new(numbers), Arc::new(texts)]).unwrap();
+        let text = |form| {
+            let (mut encoder, mut out) = (RowEncoder::new(form, &columns).unwrap(), Vec::new());
+            encoder.begin(&mut out).unwrap();
+            encoder.encode(&rows, &mut out).unwrap();
+            String::from_utf8(out).unwrap()
+        };
+        assert_eq!(text(TextForm::Csv), "n,\"a \"\"text\"\"\"\n1,\"\"\n,\n3,\"a,\"\"b\"\"\"\n");
+        assert_eq!(
+            text(TextForm::Json),
+            "{\"n\":1,\"a \\\"text\\\"\":\"\"}\n{\"n\":null,\"a \\\"text\\\"\":null}\n{\"n\":3,\"a \\\"text\\\"\":\"a,\\\"b\\\"\"}\n"
+        );
+        assert_eq!(text(TextForm::Changelog), "+I[1, ]\n+I[null, null]\n+I[3, a,\"b\"]\n");
+    }
+}

@@ -1,0 +1,308 @@
+//! Which files a `path` stands for: a file, a directory (with all below it) or a glob; here or in S3.
+//!
+//! As in Flink, files and directories whose names begin with `.` or `_` are hidden: nothing of an unfinished output
+//! is ever read.
+
+use std::io;
+use std::path::{Component, Path, PathBuf};
+
+use streamkeeper_dataflow::config::{foreign_scheme, without_scheme};
+use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_files::path::{absolute, is_remote};
+use streamkeeper_types::ConnectorError;
+
+use super::zip;
+
+/// A file to read, with its size in bytes when it was listed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InputFile {
+    pub path: PathBuf,
+    pub length: u64,
+}
+
+/// The path that `text` names: plain, relative to `base_dir`, a `file:` URI, or one of S3, which is its own path.
+pub fn local_path(text: &str, base_dir: &Path) -> Result<PathBuf, ConnectorError> {
+    if is_remote(text) {
+        return Ok(PathBuf::from(text));
+    }
+    if let Some(scheme) = foreign_scheme(text) {
+        return Err(ConnectorError::invalid(format!(
+            "Could not find a file system implementation for scheme '{scheme}' (path '{text}'). Only local files and S3 \
+             are supported: use a path, a file:// URI or s3://bucket/path"
+        )));
+    }
+    Ok(base_dir.join(without_scheme(text)))
+}
+
+/// All files below `path`, in the order of their names. At least the path itself must be there.
+pub fn list(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
+    if is_remote(path) {
+        return list_remote(path);
+    }
+    let mut files = Vec::new();
+    match std::fs::metadata(path) {
+        Ok(meta) if meta.is_dir() => walk(path, &mut files)?,
+        Ok(meta) => files.push(InputFile { path: path.to_owned(), length: meta.len() }),
+        Err(e) if e.kind() == io::ErrorKind::NotFound && is_glob(path) => {
+            glob(path, &mut files)?;
+            if files.is_empty() {
+                return Err(ConnectorError::invalid(format!("no file matches {}", path.display())));
+            }
+        }
+        Err(_) if zip::is_within(path) => files.push(InputFile { path: path.to_owned(), length: 1 }),
+        Err(e) => return Err(failed("cannot read", path, e)),
+    }
+    files = with_archives(files);
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(files)
+}
+
+/// With the files that are in an archive in its place, if they are several.
+fn with_archives(files: Vec<InputFile>) -> Vec<InputFile> {
+    let mut all = Vec::with_capacity(files.len());
+    for file in files {
+        let is_archive = file.path.extension().is_some_and(|end| end.eq_ignore_ascii_case("zip"));
+        // What is wrong with one is said when it is read.
+        let within = if is_archive { zip::list(&file.path).unwrap_or_default() } else { Vec::new() };
+        if within.is_empty() {
+            all.push(file);
+        }
+        all.extend(within.into_iter().map(|(path, length)| InputFile { path, length }));
+    }
+    all
+}
+
+/// Makes sure that there is something to read at `path`. Of S3 it is not asked what that is: a listing may have many pages, and a job is
+/// planned by all its processes.
+pub fn check(path: &Path) -> Result<(), ConnectorError> {
+    let checked = match is_remote(path) {
+        false => return list(path).map(drop),
+        true if is_glob(path) => disk::check_remote(path),
+        true => disk::about(path).map(drop),
+    };
+    checked.map_err(|e| failed("cannot read", path, e))
+}
+
+/// As [`list`], of objects: a directory is what their keys have in common.
+fn list_remote(path: &Path) -> Result<Vec<InputFile>, ConnectorError> {
+    let is_pattern = match disk::about(path) {
+        Ok(about) if about.kind == Kind::File => {
+            return Ok(vec![InputFile { path: path.to_owned(), length: about.length }]);
+        }
+        Err(e) if e.kind() == io::ErrorKind::NotFound && is_glob(path) => true,
+        found => found.map(|_| false).map_err(|e| failed("cannot read", path, e))?,
+    };
+    let fixed = path.ancestors().find(|ancestor| !is_pattern || !is_glob(ancestor)).unwrap_or(path);
+    let wanted: Vec<_> = path.iter().map(|name| name.to_string_lossy()).collect();
+    let is_wanted = |found: &Path| {
+        let names: Vec<_> = found.iter().map(|name| name.to_string_lossy()).collect();
+        let fits = |(at, name): (usize, &std::borrow::Cow<'_, str>)| match wanted.get(at) {
+            Some(pattern) if is_pattern && pattern.contains(['*', '?']) => {
+                !is_hidden(name) && matches(pattern.as_bytes(), name.as_bytes())
+            }
+            Some(pattern) => pattern == name,
+            None => !is_hidden(name),
+        };
+        names.len() >= wanted.len() && names.iter().enumerate().all(fits)
+    };
+    let found = disk::all_below(fixed).map_err(|e| failed("cannot list", fixed, e))?;
+    let files: Vec<InputFile> = found
+        .into_iter()
+        .filter(|(path, _)| is_wanted(path))
+        .map(|(path, about)| InputFile { path, length: about.length })
+        .collect();
+    if is_pattern && files.is_empty() {
+        return Err(ConnectorError::invalid(format!("no file matches {}", path.display())));
+    }
+    Ok(files)
+}
+
+/// Whether files in `directory` are among those that `path` stands for.
+pub fn would_read(path: &Path, directory: &Path) -> bool {
+    let names = |path: &Path| -> Vec<String> {
+        let whole = absolute(path).unwrap_or_else(|_| path.to_owned());
+        whole.iter().map(|name| name.to_string_lossy().into_owned()).collect()
+    };
+    let (wanted, found) = (names(path), names(directory));
+    let fits = |(at, name): (usize, &String)| match wanted.get(at) {
+        Some(pattern) => matches(pattern.as_bytes(), name.as_bytes()),
+        None => !is_hidden(name),
+    };
+    found.len() >= wanted.len() && found.iter().enumerate().all(fits)
+}
+
+fn failed(action: &'static str, path: &Path, reason: io::Error) -> ConnectorError {
+    ConnectorError::Io { action, path: path.display().to_string(), reason }
+}
+
+fn is_hidden(name: &str) -> bool {
+    name.starts_with(['.', '_'])
+}
+
+/// More files of a directory are not counted.
+pub const MAX_COUNTED: usize = 10_000;
+
+/// How many files of a directory are not hidden, and the name of one; `None`: there is none.
+pub fn visible(directory: &Path) -> Option<(usize, String)> {
+    if is_remote(directory) {
+        let mut names =
+            disk::list(directory).ok()?.into_iter().map(|(name, _)| name).filter(|n| !is_hidden(n));
+        return Some((names.clone().count().min(MAX_COUNTED), names.next()?));
+    }
+    let names = std::fs::read_dir(directory).ok()?.flatten().map(|entry| entry.file_name());
+    let mut names = names.map(|name| name.to_string_lossy().into_owned()).filter(|name| !is_hidden(name));
+    let first = names.next()?;
+    Some((1 + names.take(MAX_COUNTED - 1).count(), first))
+}
+
+fn walk(directory: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError> {
+    let entries = std::fs::read_dir(directory).map_err(|e| failed("cannot list directory", directory, e))?;
+    for entry in entries {
+        let entry = entry.map_err(|e| failed("cannot list directory", directory, e))?;
+        if is_hidden(&entry.file_name().to_string_lossy()) {
+            continue;
+        }
+        let path = entry.path();
+        let meta = std::fs::metadata(&path).map_err(|e| failed("cannot read", &path, e))?;
+        if meta.is_dir() {
+            walk(&path, files)?;
+        } else {
+            files.push(InputFile { path, length: meta.len() });
+        }
+    }
+    Ok(())
+}
+
+pub fn is_glob(path: &Path) -> bool {
+    path.to_string_lossy().contains(['*', '?'])
+}
+
+/// Expands `*` and `?` within the components of a path; a directory that matches is read with all below it.
+fn glob(pattern: &Path, files: &mut Vec<InputFile>) -> Result<(), ConnectorError> {
+    let mut found = vec![PathBuf::new()];
+    for component in pattern.components() {
+        let Component::Normal(name) = component else {
+            found.iter_mut().for_each(|path| path.push(component));
+            continue;
+        };
+        let name = name.to_string_lossy();
+        // What is there by this very name is meant.
+        if !name.contains(['*', '?']) || found.iter().any(|path| path.join(name.as_ref()).exists()) {
+            found.iter_mut().for_each(|path| path.push(name.as_ref()));
+            found.retain(|path| path.exists());
+            continue;
+        }
+        let mut next = Vec::new();
+        for directory in &found {
+            // A relative pattern begins in the current directory, which has no name in it.
+            let listed = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
+            if !listed.is_dir() {
+                continue;
+            }
+            let entries =
+                std::fs::read_dir(listed).map_err(|e| failed("cannot list directory", listed, e))?;
+            for entry in entries {
+                let entry = entry.map_err(|e| failed("cannot list directory", directory, e))?;
+                let file_name = entry.file_name();
+                let file_name = file_name.to_string_lossy();
+                if !is_hidden(&file_name) && matches(name.as_bytes(), file_name.as_bytes()) {
+                    next.push(directory.join(entry.file_name()));
+                }
+            }
+        }
+        found = next;
+    }
+    for path in found {
+        let meta = std::fs::metadata(&path).map_err(|e| failed("cannot read", &path, e))?;
+        if meta.is_dir() {
+            walk(&path, files)?;
+        } else {
+            files.push(InputFile { path, length: meta.len() });
+        }
+    }
+    Ok(())
+}
+
+/// Whether `name` is of the form `pattern`, in time linear in both per `*`.
+fn matches(pattern: &[u8], name: &[u8]) -> bool {
+    let (mut p, mut n) = (0, 0);
+    let mut star: Option<(usize, usize)> = None;
+    while n < name.len() {
+        match pattern.get(p) {
+            Some(b'*') => {
+                star = Some((p, n));
+                p += 1;
+            }
+            Some(byte) if *byte == b'?' || *byte == name[n] => {
+                p += 1;
+                n += 1;
+            }
+            _ => {
+                let Some((at, from)) = star else { return false };
+                star = Some((at, from + 1));
+                p = at + 1;
+                n = from + 1;
+            }
+        }
+    }
+    pattern[p..].iter().all(|byte| *byte == b'*')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directories_globs_and_files_are_listed_by_name_without_hidden_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("b/c")).unwrap();
+        std::fs::create_dir_all(dir.path().join("_tmp")).unwrap();
+        for name in ["b/c/2.csv", "a.csv", "b/1.csv", ".hidden", "_SUCCESS", "_tmp/x.csv", "z.txt"] {
+            std::fs::write(dir.path().join(name), "x").unwrap();
+        }
+        let names = |path: PathBuf| -> Vec<String> {
+            let files = list(&path).unwrap();
+            files.iter().map(|f| f.path.strip_prefix(dir.path()).unwrap().display().to_string()).collect()
+        };
+        assert_eq!(names(dir.path().to_owned()), ["a.csv", "b/1.csv", "b/c/2.csv", "z.txt"]);
+        assert_eq!(names(dir.path().join("*.csv")), ["a.csv"]);
+        assert_eq!(names(dir.path().join("?/?.csv")), ["b/1.csv"]);
+        assert_eq!(names(dir.path().join("b/1.csv")), ["b/1.csv"]);
+        let missing = list(&dir.path().join("nope")).unwrap_err().to_string();
+        assert!(missing.starts_with("cannot read /") && missing.contains("nope"), "{missing}");
+        std::fs::create_dir_all(dir.path().join("was?")).unwrap();
+        std::fs::create_dir_all(dir.path().join("wasn")).unwrap();
+        std::fs::write(dir.path().join("was?/1.csv"), "x").unwrap();
+        std::fs::write(dir.path().join("wasn/1.csv"), "x").unwrap();
+        assert_eq!(names(dir.path().join("was?/*.csv")), ["was?/1.csv"], "a directory of this very name");
+        // Tests run in the crate's directory.
+        assert_eq!(list(Path::new("Cargo.t?ml")).unwrap()[0].path, Path::new("Cargo.toml"));
+        assert!(list(&dir.path().join("*.xml")).unwrap_err().to_string().starts_with("no file matches"));
+    }
+
+    #[test]
+    fn a_directory_is_read_if_the_path_stands_for_what_is_in_it() {
+        let read = |path: &str, directory: &str| would_read(Path::new(path), Path::new(directory));
+        assert!(
+            read("data", "data") && read("data", "data/bad") && read("*", "bad") && read("/a/?", "/a/b/c")
+        );
+        assert!(
+            !read("data", "bad")
+                && !read("data", "data/_bad")
+                && !read("*.json", "bad")
+                && !read("/a/b", "/a")
+        );
+        assert!(read("s3://b/data", "s3://b/data/bad") && !read("s3://b/data", "s3://b/bad"));
+    }
+
+    #[test]
+    fn paths_are_local() {
+        let base = Path::new("/base");
+        assert_eq!(local_path("file:///a/b", base).unwrap(), Path::new("/a/b"));
+        assert_eq!(local_path("a/b", base).unwrap(), Path::new("/base/a/b"));
+        assert_eq!(local_path("/a", base).unwrap(), Path::new("/a"));
+        assert_eq!(local_path("file://localhost/a%20b", base).unwrap(), Path::new("/a%20b"));
+        assert_eq!(local_path("s3://bucket/a", base).unwrap(), Path::new("s3://bucket/a"));
+        assert!(local_path("hdfs://server/a", base).unwrap_err().to_string().contains("'hdfs'"));
+    }
+}

@@ -1,0 +1,305 @@
+//! The text of a file: decompressed, in UTF-8, from any position on.
+//!
+//! Invariant: a position counts the bytes that the text has in a plain file of UTF-8, a byte order mark included. So it is one in such a
+//! file, where reading on is a seek; any other file is read from its start.
+
+use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read, SeekFrom};
+use std::path::Path;
+
+use flate2::bufread::GzDecoder;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_files::disk::{self, Kind};
+use streamkeeper_files::object::{self, Reading};
+use streamkeeper_text::{Charset, CharsetReader, Encoding, START_BYTES, Utf16Reader, encoding};
+
+use super::files::InputFile;
+use super::line_ends::{self, LineFeeds};
+use super::ranges::Ranges;
+use super::workbook::is_workbook;
+use super::{pipe, workbook, zip};
+use crate::file::content::Content;
+
+/// So much of a pipe is looked at.
+pub(crate) const PIPE_BYTES: usize = 2 << 20;
+
+/// How the bytes of a file are stored, by its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Compression {
+    None,
+    Gzip,
+    Zip,
+}
+
+impl Compression {
+    /// # Errors
+    /// When the file is compressed in a way that cannot be read.
+    pub fn of(path: &Path) -> OperatorResult<Self> {
+        if zip::is_within(path) {
+            return Ok(Self::Zip);
+        }
+        let extension = path.extension().and_then(|e| e.to_str()).map(str::to_ascii_lowercase);
+        match extension.as_deref() {
+            Some("gz" | "gzip") => Ok(Self::Gzip),
+            Some("zip") => Ok(Self::Zip),
+            Some(other @ ("bz2" | "xz" | "zst" | "zstd" | "deflate")) => Err(OperatorError::fatal(format!(
+                "{}: files compressed as .{other} are not supported; use .gz, .zip or plain files",
+                path.display()
+            ))),
+            _ => Ok(Self::None),
+        }
+    }
+}
+
+/// A file that is being read.
+pub struct Input {
+    pub text: Box<dyn Read + Send>,
+    /// Of what is read next.
+    pub position: u64,
+    /// Whether that is the first character.
+    pub at_start: bool,
+    /// Its text is the file's bytes, so that what is added to one is added to the other.
+    pub is_plain: bool,
+    /// The ETag of an object.
+    pub tag: Option<String>,
+}
+
+/// Opens a file at a position in its text.
+///
+/// # Errors
+/// When it cannot be read, is no text, or is shorter.
+pub fn open(path: &Path, position: u64, content: Content) -> OperatorResult<Input> {
+    open_lines_at(path, position, content).map_err(|e| match e.kind() {
+        ErrorKind::UnexpectedEof if position > 0 => OperatorError::fatal(format!(
+            "{} is shorter than the {position} bytes that had been read of it when the checkpoint was taken: it was replaced or cut; start \
+             without the checkpoint to read it anew",
+            path.display()
+        )),
+        _ => OperatorError::io(format!("cannot read {}", path.display()), &e),
+    })
+}
+
+/// The first bytes of a file's text as they are stored, and whether these are all.
+///
+/// # Errors
+/// As [`open`].
+pub fn first_bytes(path: &Path, most: usize, content: Content) -> OperatorResult<(Vec<u8>, bool)> {
+    let failed = |e: io::Error| OperatorError::io(format!("cannot read {}", path.display()), &e);
+    if disk::about(zip::stored_at(path)).map_err(failed)?.kind != Kind::File {
+        let (first, is_all) = pipe::begin(path, most).map_err(failed)?;
+        let is_compressed = first.starts_with(&[0x1f, 0x8b]);
+        let mut text = text_of(Box::new(Cursor::new(first)), content).map_err(failed)?;
+        let mut bytes = Vec::new();
+        let read = text.read_to_end(&mut bytes);
+        // What is compressed is cut off anywhere.
+        return if is_compressed && !is_all {
+            Ok((bytes, false))
+        } else {
+            read.map_err(failed).map(|_| (bytes, is_all))
+        };
+    }
+    let mut bytes = Vec::new();
+    open(path, 0, content)?.text.take(most as u64).read_to_end(&mut bytes).map_err(failed)?;
+    let whole = bytes.len() < most;
+    Ok((bytes, whole))
+}
+
+/// The first four bytes of a file as it is stored, by which some formats are known; none if there are fewer, or they cannot be read.
+pub(crate) fn magic(path: &Path) -> Option<[u8; 4]> {
+    let begins = match disk::about(path).ok()? {
+        about if about.kind != Kind::File => pipe::begin(path, PIPE_BYTES).ok()?.0,
+        about if about.length >= 4 => Ranges::open(path).ok()?.read(0, 4).ok()?,
+        _ => return None,
+    };
+    begins.first_chunk().copied()
+}
+
+/// The last whole lines of a file's text, in so many bytes; none if they cannot be had without all of it.
+pub(crate) fn last_bytes(file: &InputFile, most: usize, charset: Charset) -> Vec<u8> {
+    // Nobody knows how long a pipe is, and it can be read only once.
+    let is_plain = file.length > 0
+        && matches!(Compression::of(&file.path), Ok(Compression::None))
+        && !is_workbook(&file.path);
+    let length = most.min(usize::try_from(file.length).unwrap_or(usize::MAX));
+    let read = || Ranges::open(&file.path).ok()?.read(file.length - length as u64, length).ok();
+    let mut bytes = is_plain.then(read).flatten().unwrap_or_default();
+    bytes.drain(..memchr::memchr(b'\n', &bytes).map_or(bytes.len(), |end| end + 1));
+    if charset == Charset::UTF_8 {
+        return bytes;
+    }
+    let mut text = Vec::new();
+    // It reads from memory.
+    let _ = CharsetReader::new(bytes.as_slice(), charset).read_to_end(&mut text);
+    text
+}
+
+/// A file's bytes, without its compression.
+enum Stored {
+    /// They can be read from any position.
+    Plain(Box<dyn Reading>),
+    Compressed(Box<dyn Read + Send>),
+}
+
+impl Read for Stored {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(file) => file.read(into),
+            Self::Compressed(bytes) => bytes.read(into),
+        }
+    }
+}
+
+fn open_lines_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
+    let input = open_at(path, position, content)?;
+    if !matches!(content, Content::Lines(_)) {
+        return Ok(input);
+    }
+    let mut start = Vec::new();
+    open_at(path, 0, content)?.text.take(line_ends::TELLING_BYTES).read_to_end(&mut start)?;
+    Ok(match line_ends::is_cr(&start) {
+        Some(true) => Input { text: Box::new(LineFeeds { text: input.text, is_cr: Some(true) }), ..input },
+        _ => input,
+    })
+}
+
+fn open_at(path: &Path, position: u64, content: Content) -> io::Result<Input> {
+    let (file, about) = object::open(zip::stored_at(path))?;
+    let mut stored = match Compression::of(path).map_err(io::Error::other)? {
+        Compression::None => Stored::Plain(file),
+        Compression::Gzip => {
+            Stored::Compressed(Box::new(Gunzip::new(BufReader::with_capacity(64 << 10, file))))
+        }
+        Compression::Zip => Stored::Compressed(zip::open(file, path)?),
+    };
+    let mut start = Vec::with_capacity(START_BYTES);
+    (&mut stored).take(START_BYTES as u64).read_to_end(&mut start)?;
+    if content != Content::Bytes && is_workbook(path) && is_stored_as_workbook(&start) {
+        let mut text = workbook::open(path, content.sheet())?;
+        let skipped = io::copy(&mut (&mut text).take(position), &mut io::sink())?;
+        if skipped < position {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        return Ok(Input { text, position, at_start: position == 0, is_plain: false, tag: about.tag });
+    }
+    let (encoding, mark, charset) = stored_as(&start, content)?;
+    let is_utf8 = encoding == Encoding::Utf8;
+    let first = if is_utf8 { mark as u64 } else { 0 };
+    let position = position.max(first);
+    let at_start = position == first;
+    if let Stored::Plain(file) = &mut stored
+        && is_utf8
+        && charset.is_none()
+        && about.kind == Kind::File
+    {
+        if about.length < position {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        file.seek(SeekFrom::Start(position))?;
+        return Ok(Input { text: Box::new(stored), position, at_start, is_plain: true, tag: about.tag });
+    }
+    let mut text = decoded(Cursor::new(start.split_off(mark)).chain(stored), encoding, charset);
+    let skipped = io::copy(&mut (&mut text).take(position - first), &mut io::sink())?;
+    if skipped < position - first {
+        return Err(ErrorKind::UnexpectedEof.into());
+    }
+    Ok(Input { text, position, at_start, is_plain: false, tag: about.tag })
+}
+
+/// Whether a file that is named as a workbook is one: other programs give such names to texts.
+fn is_stored_as_workbook(start: &[u8]) -> bool {
+    start.starts_with(b"PK\x03\x04") || start.starts_with(&[0xd0, 0xcf, 0x11, 0xe0])
+}
+
+/// The encoding of what begins so, how long its byte order mark is, and in what it is written if it may be no Unicode.
+fn stored_as(start: &[u8], content: Content) -> io::Result<(Encoding, usize, Option<Charset>)> {
+    let Some(charset) = content.charset() else { return Ok((Encoding::Utf8, 0, None)) };
+    check_text(start)?;
+    let (encoding, mark) = encoding(start);
+    // A byte order mark says that it is Unicode.
+    Ok((encoding, mark, Some(charset).filter(|charset| *charset != Charset::UTF_8 && mark == 0)))
+}
+
+fn decoded(
+    bytes: impl Read + Send + 'static,
+    encoding: Encoding,
+    charset: Option<Charset>,
+) -> Box<dyn Read + Send> {
+    match charset {
+        _ if encoding != Encoding::Utf8 => Box::new(Utf16Reader::new(bytes, encoding)),
+        Some(charset) => Box::new(CharsetReader::new(bytes, charset)),
+        None => Box::new(bytes),
+    }
+}
+
+/// The text of what can be read only once. It may be compressed with gzip, which no name tells here.
+pub(super) fn text_of(mut bytes: Box<dyn Read + Send>, content: Content) -> io::Result<Box<dyn Read + Send>> {
+    let mut start = Vec::with_capacity(START_BYTES);
+    (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
+    if content != Content::Bytes && start.starts_with(&[0x1f, 0x8b]) {
+        let compressed = BufReader::with_capacity(64 << 10, Cursor::new(start).chain(bytes));
+        bytes = Box::new(Gunzip::new(compressed));
+        start = Vec::with_capacity(START_BYTES);
+        (&mut bytes).take(START_BYTES as u64).read_to_end(&mut start)?;
+    }
+    let (encoding, mark, charset) = stored_as(&start, content)?;
+    let text = decoded(Cursor::new(start.split_off(mark)).chain(bytes), encoding, charset);
+    Ok(if matches!(content, Content::Lines(_)) { Box::new(LineFeeds { text, is_cr: None }) } else { text })
+}
+
+/// Refuses files of other programs that are easily taken for text, by their first bytes.
+fn check_text(start: &[u8]) -> io::Result<()> {
+    let what = match start {
+        [0x1f, 0x8b, ..] => "it is compressed with gzip: its name must end in .gz",
+        b"PK\x03\x04" => {
+            "it is a ZIP archive, as workbooks are: its name must end in .zip, or in .xlsx or .ods"
+        }
+        [0xd0, 0xcf, 0x11, 0xe0] => "it is a workbook: its name must end in .xls",
+        b"ARRO" => "it is an Arrow file: the table's 'format' has to be 'arrow'",
+        b"PAR1" => "it is a Parquet file: the table's 'format' has to be 'parquet'",
+        _ => return Ok(()),
+    };
+    Err(io::Error::new(ErrorKind::InvalidData, what))
+}
+
+/// All members of a gzip file, one after the other. Zeros may follow each, as disks and tapes fill up files with them.
+struct Gunzip<R> {
+    /// `None` at the end.
+    member: Option<GzDecoder<R>>,
+}
+
+impl<R: BufRead> Gunzip<R> {
+    fn new(file: R) -> Self {
+        Self { member: Some(GzDecoder::new(file)) }
+    }
+}
+
+impl<R: BufRead> Read for Gunzip<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while let Some(member) = &mut self.member {
+            let read = member.read(into)?;
+            if read > 0 || into.is_empty() {
+                return Ok(read);
+            }
+            self.member = match self.member.take().map(GzDecoder::into_inner) {
+                Some(mut file) => skip_zeros(&mut file)?.then(|| GzDecoder::new(file)),
+                None => None,
+            };
+        }
+        Ok(0)
+    }
+}
+
+/// Whether anything else follows.
+fn skip_zeros(file: &mut impl BufRead) -> io::Result<bool> {
+    loop {
+        let bytes = file.fill_buf()?;
+        if bytes.is_empty() {
+            return Ok(false);
+        }
+        let zeros = bytes.iter().position(|byte| *byte != 0);
+        let skipped = zeros.unwrap_or(bytes.len());
+        file.consume(skipped);
+        if zeros.is_some() {
+            return Ok(true);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Lines that end with CR alone, as old Macs, devices and serial consoles write them.
+//!
+//! Invariants: a byte is replaced by one byte, so positions stay. A text that begins with lines of LF keeps each CR: there it is that of a progress bar.
+
+use std::io::{self, Read};
+
+/// So much of a file tells how its lines end.
+pub(super) const TELLING_BYTES: u64 = 64 << 10;
+
+/// Whether the lines of a text that begins so end with CR; `None`: it has no end of a line yet.
+pub(super) fn is_cr(start: &[u8]) -> Option<bool> {
+    if memchr::memchr(b'\n', start).is_some() {
+        return Some(false);
+    }
+    // Behind the last byte may come an LF.
+    memchr::memchr(b'\r', start.split_last()?.1).map(|_| true)
+}
+
+/// A text whose lines end with LF.
+pub(super) struct LineFeeds<R> {
+    pub(super) text: R,
+    /// As [`is_cr`]. Of what can be read only once, the first lines that come tell it.
+    pub(super) is_cr: Option<bool>,
+}
+
+impl<R: Read> Read for LineFeeds<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let length = self.text.read(into)?;
+        let read = &mut into[..length];
+        self.is_cr = self.is_cr.or_else(|| is_cr(read));
+        if self.is_cr == Some(true) {
+            read.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+        }
+        Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_text::Charset;
+
+    use super::super::input::{open, text_of};
+    use super::*;
+    use crate::file::content::Content;
+
+    #[test]
+    fn only_a_text_without_lf_has_lines_of_cr_from_wherever_it_is_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, lines) = (directory.path().join("log"), Content::Lines(Charset::UTF_8));
+        for (text, expected) in [
+            ("first\rsecond\rthird\r", "first\nsecond\nthird\n"),
+            ("first\r\nsecond\r\n", "first\r\nsecond\r\n"),
+            ("copying 10 %\r50 %\nand 10 %\r50 %\r", "copying 10 %\r50 %\nand 10 %\r50 %\r"),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            for position in 0..text.len() {
+                let read = io::read_to_string(open(&path, position as u64, lines).unwrap().text);
+                assert_eq!(read.unwrap(), expected[position..]);
+            }
+            assert_eq!(
+                io::read_to_string(text_of(Box::new(text.as_bytes()), lines).unwrap()).unwrap(),
+                expected
+            );
+            let declared = open(&path, 0, Content::Text(Charset::UTF_8)).unwrap();
+            assert_eq!(io::read_to_string(declared.text).unwrap(), text);
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! A file that can be read only once and gives its text when it likes: a named pipe, standard input, a terminal.
+//!
+//! A thread waits for it, so that the task goes on taking checkpoints. Nobody can go back in such a file: it is read in a job's first attempt
+//! alone. What was read of it to find its columns is kept for the job that reads it; of one that had ended by then that is all, for any number
+//! of jobs.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Cursor, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use streamkeeper_dataflow::OperatorError;
+use streamkeeper_dataflow::channel::Signal;
+
+use super::input;
+use crate::file::content::Content;
+
+const CHUNK_BYTES: usize = 64 << 10;
+/// Whoever is slower than this is not waited for: his first lines say what the columns are.
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// The beginnings that were read, by the paths of the pipes.
+static BEGUN: Mutex<BTreeMap<PathBuf, Begun>> = Mutex::new(BTreeMap::new());
+
+struct Begun {
+    first: Vec<u8>,
+    rest: Rest,
+}
+
+enum Rest {
+    /// There is none.
+    Ended,
+    Follows(Receiver<io::Result<Vec<u8>>>),
+    /// Somebody reads it.
+    Taken,
+}
+
+/// The first bytes of a pipe as they are, and whether these are all. It can still be read once.
+///
+/// # Errors
+/// When it cannot be read, or was read before.
+pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
+    let mut begun = BEGUN.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(Begun { first, rest }) = begun.get(path) {
+        return match rest {
+            Rest::Taken => Err(read_before()),
+            rest => Ok((first.clone(), matches!(rest, Rest::Ended))),
+        };
+    }
+    let (send, chunks) = sync_channel(4);
+    let mut file = File::open(path)?;
+    let read = move || {
+        loop {
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let read = match file.read(&mut chunk) {
+                Err(e) if e.kind() == ErrorKind::Interrupted => continue,
+                read => read,
+            };
+            let is_last = !matches!(read, Ok(1..));
+            let sent = send.send(read.map(|read| {
+                chunk.truncate(read);
+                chunk
+            }));
+            if is_last || sent.is_err() {
+                return;
+            }
+        }
+    };
+    std::thread::Builder::new().name("pipe".into()).spawn(read)?;
+    let (mut first, mut rest) = (Vec::new(), Rest::Ended);
+    loop {
+        // Something has to come before anything can be said of it.
+        let next = match first.len() {
+            0 => chunks.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            read if read < most => chunks.recv_timeout(PAUSE),
+            _ => Err(RecvTimeoutError::Timeout),
+        };
+        match next {
+            Ok(chunk) => match chunk? {
+                chunk if chunk.is_empty() => break,
+                chunk => first.extend(chunk),
+            },
+            Err(RecvTimeoutError::Disconnected) => break,
+            Err(RecvTimeoutError::Timeout) => {
+                rest = Rest::Follows(chunks);
+                break;
+            }
+        }
+    }
+    let is_all = matches!(rest, Rest::Ended);
+    begun.insert(path.to_owned(), Begun { first: first.clone(), rest });
+    Ok((first, is_all))
+}
+
+fn read_before() -> io::Error {
+    io::Error::other("it is a pipe, and was read before: write its text to a file to read it twice")
+}
+
+/// All of a pipe, with what was read of it already.
+fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {
+    let mut begun = BEGUN.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(Begun { first, rest }) = begun.get_mut(path) else { return Ok(Box::new(File::open(path)?)) };
+    match std::mem::replace(rest, Rest::Taken) {
+        Rest::Ended => {
+            *rest = Rest::Ended;
+            Ok(Box::new(Cursor::new(first.clone())))
+        }
+        Rest::Follows(chunks) => Ok(Box::new(
+            Cursor::new(std::mem::take(first)).chain(Following { chunks, chunk: Cursor::default() }),
+        )),
+        Rest::Taken => Err(read_before()),
+    }
+}
+
+/// All of a pipe as a file without a name, of which any part can be read as often as one likes. It is gone with the process.
+///
+/// # Errors
+/// When the pipe cannot be read, or was read before, or the disk is full.
+pub(super) fn spooled(path: &Path) -> io::Result<File> {
+    static SPOOLED: Mutex<BTreeMap<PathBuf, File>> = Mutex::new(BTreeMap::new());
+    let mut spooled = SPOOLED.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(file) = spooled.get(path) {
+        return file.try_clone();
+    }
+    let place = std::env::temp_dir();
+    let failed = |e: io::Error| {
+        io::Error::new(e.kind(), format!("it is a pipe, and is kept in {} to be read: {e}", place.display()))
+    };
+    let mut file = tempfile::tempfile().map_err(failed)?;
+    io::copy(&mut open(path)?, &mut file).map_err(failed)?;
+    spooled.insert(path.to_owned(), file.try_clone()?);
+    Ok(file)
+}
+
+/// What a thread reads.
+struct Following {
+    chunks: Receiver<io::Result<Vec<u8>>>,
+    chunk: Cursor<Vec<u8>>,
+}
+
+impl Read for Following {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let read = self.chunk.read(into)?;
+            if read > 0 || into.is_empty() {
+                return Ok(read);
+            }
+            match self.chunks.recv() {
+                Ok(chunk) => self.chunk = Cursor::new(chunk?),
+                Err(_) => return Ok(0),
+            }
+            if self.chunk.get_ref().is_empty() {
+                return Ok(0);
+            }
+        }
+    }
+}
+
+/// Text that a thread has read.
+pub struct Pipe {
+    chunks: Receiver<Result<Vec<u8>, OperatorError>>,
+    chunk: Vec<u8>,
+    /// How much of it was given.
+    at: usize,
+}
+
+impl Pipe {
+    /// Begins to read, and wakes the task by `waker` whenever there is more.
+    pub fn open(path: PathBuf, content: Content, waker: Arc<Signal>) -> io::Result<Self> {
+        let (send, chunks) = sync_channel(4);
+        let read = move || {
+            let failed = |e: &io::Error| OperatorError::io(format!("cannot read {}", path.display()), e);
+            let mut text = match open(&path).and_then(|bytes| input::text_of(bytes, content)) {
+                Ok(text) => text,
+                Err(error) => {
+                    // The reader may have gone.
+                    let _ = send.send(Err(failed(&error)));
+                    return waker.notify();
+                }
+            };
+            loop {
+                let mut chunk = vec![0; CHUNK_BYTES];
+                let read = match text.read(&mut chunk) {
+                    Err(e) if e.kind() == ErrorKind::Interrupted => continue,
+                    read => read.map_err(|e| failed(&e)),
+                };
+                let is_last = !matches!(read, Ok(1..));
+                let sent = send.send(read.map(|read| {
+                    chunk.truncate(read);
+                    chunk
+                }));
+                waker.notify();
+                if is_last || sent.is_err() {
+                    return;
+                }
+            }
+        };
+        std::thread::Builder::new().name("pipe".into()).spawn(read)?;
+        Ok(Self { chunks, chunk: Vec::new(), at: 0 })
+    }
+
+    /// As [`Read::read`]; `None`: there is nothing yet.
+    pub fn read(&mut self, into: &mut [u8]) -> Result<Option<usize>, OperatorError> {
+        if self.at == self.chunk.len() {
+            (self.chunk, self.at) = match self.chunks.try_recv() {
+                Ok(chunk) => (chunk?, 0),
+                Err(TryRecvError::Empty) => return Ok(None),
+                Err(TryRecvError::Disconnected) => return Ok(Some(0)),
+            };
+        }
+        let read = into.len().min(self.chunk.len() - self.at);
+        into[..read].copy_from_slice(&self.chunk[self.at..self.at + read]);
+        self.at += read;
+        Ok(Some(read))
+    }
+}

@@ -1,0 +1,110 @@
+//! A sheet of a workbook (`.xlsx`, `.xls`, `.ods`) as CSV text, with dates and numbers as programs write them.
+//!
+//! Invariant: a cell that is a date in the workbook is one in the text, whatever it looks like there; a text is that text, and an error has no
+//! value.
+
+#[cfg(feature = "xlsx")]
+mod cells;
+
+use std::collections::VecDeque;
+use std::io::{self, Cursor, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
+
+#[cfg(feature = "xlsx")]
+use self::cells::read;
+
+/// Larger ones are refused: a workbook is held in memory.
+const MAX_BYTES: u64 = 512 << 20;
+/// Sheets whose text is kept, since whoever finds their columns reads them next; and the longest of these.
+const KEPT: usize = 4;
+const KEPT_BYTES: usize = 64 << 20;
+
+/// The error of a build that cannot read or write workbooks.
+#[cfg(not(feature = "xlsx"))]
+pub(crate) const XLSX_DISABLED: &str =
+    "workbook support is not included in this build: rebuild with the Cargo feature `xlsx`, or use CSV";
+
+/// The name of a sheet: as many bytes as Excel has characters for it, in any language.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SheetName {
+    bytes: [u8; 124],
+    length: u8,
+}
+
+impl SheetName {
+    /// `None`: no sheet has such a name.
+    pub(crate) fn new(name: &str) -> Option<Self> {
+        let mut bytes = [0; 124];
+        bytes.get_mut(..name.len())?.copy_from_slice(name.as_bytes());
+        Some(Self { bytes, length: name.len() as u8 })
+    }
+
+    #[cfg(feature = "xlsx")]
+    fn as_str(&self) -> &str {
+        std::str::from_utf8(&self.bytes[..usize::from(self.length)]).unwrap_or_default()
+    }
+}
+
+/// A sheet that was read.
+#[derive(Clone)]
+pub struct Sheet {
+    pub name: String,
+    /// The other ones that have cells.
+    pub others: Vec<String>,
+    text: Arc<Vec<u8>>,
+}
+
+type Key = (PathBuf, Option<SheetName>, u64, Option<SystemTime>);
+static KEPT_SHEETS: Mutex<VecDeque<(Key, Sheet)>> = Mutex::new(VecDeque::new());
+
+/// Whether a file is a workbook, by the end of its name.
+pub fn is_workbook(path: &Path) -> bool {
+    let extension = path.extension().and_then(|extension| extension.to_str()).map(str::to_ascii_lowercase);
+    matches!(extension.as_deref(), Some("xlsx" | "xlsm" | "xlsb" | "xls" | "ods"))
+}
+
+/// The sheet of this name, or the first one that has a table.
+///
+/// # Errors
+/// When the workbook cannot be read, or has no such sheet.
+pub(crate) fn sheet(path: &Path, name: Option<SheetName>) -> io::Result<Sheet> {
+    let (mut file, about) = streamkeeper_files::object::open(path)?;
+    let key = (path.to_owned(), name, about.length, about.modified);
+    let kept = || KEPT_SHEETS.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((_, sheet)) = kept().iter().find(|(known, _)| *known == key) {
+        return Ok(sheet.clone());
+    }
+    if about.length > MAX_BYTES {
+        let reason = format!("it is larger than {} MiB: save its sheet as CSV", MAX_BYTES >> 20);
+        return Err(io::Error::new(ErrorKind::FileTooLarge, reason));
+    }
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    let sheet = read(bytes, name)?;
+    if sheet.text.len() <= KEPT_BYTES {
+        let mut kept = kept();
+        if kept.len() == KEPT {
+            kept.pop_front();
+        }
+        kept.push_back((key, sheet.clone()));
+    }
+    Ok(sheet)
+}
+
+/// Its text, to be read.
+pub(super) fn open(path: &Path, name: Option<SheetName>) -> io::Result<Box<dyn Read + Send>> {
+    struct Text(Arc<Vec<u8>>);
+    impl AsRef<[u8]> for Text {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+    Ok(Box::new(Cursor::new(Text(sheet(path, name)?.text))))
+}
+
+#[cfg(not(feature = "xlsx"))]
+fn read(_: Vec<u8>, _: Option<SheetName>) -> io::Result<Sheet> {
+    Err(io::Error::new(ErrorKind::Unsupported, XLSX_DISABLED))
+}

@@ -1,0 +1,388 @@
+//! The list of all formats, and how a table's options select and configure one.
+
+use arrow::array::RecordBatch;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_text::Charset;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{Field, MetadataColumn, TypeKind};
+use streamkeeper_types::text::written::Written;
+
+use crate::codec::{Decoder, Encoder};
+use crate::declared::Declared;
+use crate::file::content::Content;
+use crate::ipc::{IpcEncoder, IpcForm};
+use crate::options::Options;
+use crate::parquet::{ParquetEncoder, ParquetOptions};
+use crate::{avro, csv, json, log, parquet, protobuf, raw};
+
+/// A format with its options, as a table names it.
+#[derive(Debug, Clone)]
+pub enum Format {
+    Csv(csv::CsvOptions),
+    Json(json::JsonOptions),
+    Raw(raw::RawOptions),
+    Changes(json::ChangeOptions),
+    Log(log::LogOptions),
+    /// By the name of the format.
+    Avro(&'static str, avro::AvroOptions),
+    Protobuf(protobuf::ProtobufOptions),
+}
+
+/// A format as tables name it. To add one, put it into [`FORMATS`].
+pub struct NamedFormat {
+    pub name: &'static str,
+    /// By what follows the format's name and a dot.
+    pub options: &'static [&'static [Declared]],
+    create: fn(&'static str, &Options<'_>) -> Result<Format, ConnectorError>,
+}
+
+/// All formats, by name.
+pub const FORMATS: [NamedFormat; 15] = [
+    log("apache"),
+    NamedFormat { name: "arrow", options: &[], create: |name, _| Err(only_for_files(name)) },
+    NamedFormat {
+        name: "avro",
+        options: &[avro::OPTIONS],
+        create: |name, options| Ok(Format::Avro(name, avro::AvroOptions::from_options(name, options)?)),
+    },
+    NamedFormat {
+        name: "avro-confluent",
+        options: &[avro::CONFLUENT_OPTIONS],
+        create: |name, options| Ok(Format::Avro(name, avro::AvroOptions::from_options(name, options)?)),
+    },
+    change_log("canal-json", &[json::CANAL_OPTIONS, json::OPTIONS]),
+    NamedFormat {
+        name: "csv",
+        options: &[csv::OPTIONS],
+        create: |_, options| Ok(Format::Csv(csv::CsvOptions::from_options(options)?)),
+    },
+    change_log("debezium-json", &[json::DEBEZIUM_OPTIONS, json::OPTIONS]),
+    NamedFormat {
+        name: "json",
+        options: &[json::OPTIONS],
+        create: |name, options| Ok(Format::Json(json::JsonOptions::from_options(options, name)?)),
+    },
+    change_log("maxwell-json", &[json::OPTIONS]),
+    log("nginx"),
+    change_log("ogg-json", &[json::OPTIONS]),
+    NamedFormat {
+        name: "parquet",
+        options: &[parquet::OPTIONS],
+        // A file is read at several places, and not as records: see `FileFormat`.
+        create: |name, _| Err(only_for_files(name)),
+    },
+    NamedFormat {
+        name: "protobuf",
+        options: &[protobuf::OPTIONS],
+        create: |_, options| Ok(Format::Protobuf(protobuf::ProtobufOptions::from_options(options)?)),
+    },
+    NamedFormat {
+        name: "raw",
+        options: &[raw::OPTIONS],
+        create: |_, options| Ok(Format::Raw(raw::RawOptions::from_options(options)?)),
+    },
+    log("syslog"),
+];
+
+fn only_for_files(name: &str) -> ConnectorError {
+    ConnectorError::invalid(format!("the {name} format is for files, of the connector 'filesystem'"))
+}
+
+const fn log(name: &'static str) -> NamedFormat {
+    let create = |name, options: &Options<'_>| Ok(Format::Log(log::LogOptions::from_options(name, options)?));
+    NamedFormat { name, options: &[log::OPTIONS], create }
+}
+
+const fn change_log(name: &'static str, options: &'static [&'static [Declared]]) -> NamedFormat {
+    let create =
+        |name, options: &Options<'_>| Ok(Format::Changes(json::ChangeOptions::from_options(name, options)?));
+    NamedFormat { name, options, create }
+}
+
+impl Format {
+    /// The format that the option `format` names; takes all options that begin with its name.
+    pub fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        let name = options.required("format")?;
+        let known = FORMATS.iter().find(|known| known.name == name).ok_or_else(|| {
+            let names: Vec<&str> = FORMATS.iter().map(|known| known.name).collect();
+            ConnectorError::invalid(format!(
+                "Could not find any format that matches '{name}'. Available formats are: {}",
+                names.join(", ")
+            ))
+        })?;
+        options.declare(&format!("{name}."), known.options);
+        (known.create)(known.name, options)
+    }
+
+    /// The same for columns whose types were inferred: a value that its type would change is malformed.
+    /// `cuts_times`: but for the digits of a time that its column has no place for.
+    pub fn exact(mut self, cuts_times: bool) -> Self {
+        match &mut self {
+            Self::Csv(options) => (options.exact, options.cuts_times) = (true, cuts_times),
+            Self::Json(options) => (options.exact, options.cuts_times) = (true, cuts_times),
+            Self::Raw(options) => options.exact = true,
+            Self::Changes(_) | Self::Avro(..) | Self::Protobuf(_) | Self::Log(_) => {}
+        }
+        self
+    }
+
+    /// Its name.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Csv(_) => "csv",
+            Self::Json(_) => "json",
+            Self::Raw(_) => "raw",
+            Self::Changes(options) => options.name(),
+            Self::Log(options) => options.name,
+            Self::Avro(name, _) => name,
+            Self::Protobuf(_) => "protobuf",
+        }
+    }
+
+    /// Refuses columns of types that the format has no form for.
+    pub fn check(&self, columns: &[Field]) -> Result<(), ConnectorError> {
+        match self {
+            Self::Csv(_) => csv::check(columns),
+            Self::Json(_) | Self::Changes(_) => json::check(columns),
+            Self::Raw(options) => raw::check(options, columns),
+            Self::Log(options) => log::check(*options, columns),
+            Self::Avro(..) => avro::check(columns),
+            Self::Protobuf(options) => options.check(columns),
+        }
+    }
+
+    /// A decoder of records with these columns, of which the projection is kept.
+    pub fn decoder(&self, columns: &[Field], projection: &[usize]) -> Box<dyn Decoder> {
+        match self {
+            Self::Csv(options) => Box::new(csv::CsvDecoder::new(options.clone(), columns, projection)),
+            Self::Json(options) => Box::new(json::JsonDecoder::new(options.clone(), columns, projection)),
+            Self::Raw(options) => Box::new(raw::RawDecoder::new(options.clone(), columns, projection)),
+            Self::Log(options) => Box::new(log::LogDecoder::new(*options, columns, projection)),
+            Self::Avro(_, options) => Box::new(avro::AvroDecoder::new(options.clone(), columns, projection)),
+            Self::Protobuf(options) => Box::new(protobuf::ProtobufDecoder::new(options, columns, projection)),
+            Self::Changes(options) => {
+                Box::new(json::ChangeDecoder::new(options.clone(), columns, projection))
+            }
+        }
+    }
+
+    /// An encoder of rows with these columns.
+    pub fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder> {
+        match self {
+            Self::Csv(options) => Box::new(csv::CsvEncoder::new(options.clone(), columns)),
+            Self::Json(options) => Box::new(json::JsonEncoder::new(options.clone(), columns)),
+            Self::Raw(options) => Box::new(raw::RawEncoder::new(options.clone())),
+            Self::Avro(_, options) => Box::new(avro::AvroEncoder::new(options.clone(), columns)),
+            Self::Protobuf(options) => Box::new(protobuf::ProtobufEncoder::new(options, columns)),
+            Self::Changes(options) => Box::new(json::ChangeEncoder::new(options.clone(), columns)),
+            // Nobody writes a log: see `check_written`.
+            Self::Log(_) => Box::new(json::JsonEncoder::new(json::JsonOptions::default(), columns)),
+        }
+    }
+
+    /// Refuses to write what is only read.
+    pub fn check_written(&self) -> Result<(), ConnectorError> {
+        let what = match self {
+            Self::Log(options) => format!("the format '{}'", options.name),
+            Self::Csv(options)
+                if options.by_name || options.charset != Charset::UTF_8 || options.sheet.is_some() =>
+            {
+                "a table with 'csv.columns-by-name', 'csv.charset' or 'csv.sheet'".to_owned()
+            }
+            Self::Csv(options)
+                if options.written != Written::default() || !options.other_decimal.is_empty() =>
+            {
+                "a table with 'csv.decimal-separator' or 'csv.date-order'".to_owned()
+            }
+            Self::Raw(options) if options.charset != Charset::UTF_8 => {
+                "a table with 'raw.charset'".to_owned()
+            }
+            Self::Json(options) if options.multi_line => "a table with 'json.multi-line'".to_owned(),
+            _ => return Ok(()),
+        };
+        Err(ConnectorError::invalid(format!("{what} is for reading: declare another table to write to")))
+    }
+
+    /// Lets it give what it knows of a record beside the row, as a column behind the others: that of the number returned.
+    pub fn add_metadata(&mut self, column: &MetadataColumn, key: &str) -> Result<usize, ConnectorError> {
+        let known = match self {
+            Self::Changes(options) => options.add_metadata(key, &column.name),
+            _ => Err("none"),
+        };
+        known.map_err(|keys| {
+            ConnectorError::invalid(format!(
+                "Invalid metadata key '{}' in column '{}': of the metadata of formats, '{}' has {keys}",
+                column.key,
+                column.name,
+                self.name()
+            ))
+        })
+    }
+
+    /// Refuses to put records elsewhere, as `option` says, of which the format itself makes something.
+    pub fn check_dead_letters(&self, option: &str) -> Result<(), ConnectorError> {
+        let ignores = match self {
+            Self::Csv(options) => options.ignore_parse_errors,
+            Self::Json(options) => options.ignore_parse_errors,
+            Self::Changes(options) => options.ignores_parse_errors(),
+            Self::Log(options) => options.ignores_parse_errors(),
+            Self::Protobuf(options) => options.ignores_parse_errors,
+            Self::Raw(_) | Self::Avro(..) => false,
+        };
+        if !ignores {
+            return Ok(());
+        }
+        let name = self.name();
+        Err(ConnectorError::invalid(format!(
+            "'{name}.ignore-parse-errors' = 'true' leaves nothing for '{option}': remove one of them"
+        )))
+    }
+
+    /// The bytes that, found in a file, mean that a line end may be part of a value.
+    pub fn hides_line_ends(&self) -> [Option<u8>; 2] {
+        match self {
+            Self::Csv(options) => [options.quote, options.escape],
+            // Any may be within a record.
+            Self::Json(options) if options.multi_line => [Some(b'{'), None],
+            Self::Json(_)
+            | Self::Raw(_)
+            | Self::Changes(_)
+            | Self::Avro(..)
+            | Self::Protobuf(_)
+            | Self::Log(_) => [None; 2],
+        }
+    }
+
+    /// What it reads of a file with these columns.
+    pub fn content(&self, columns: &[Field]) -> Content {
+        let is_binary =
+            |column: &Field| matches!(column.data_type.kind, TypeKind::Binary(_) | TypeKind::Varbinary(_));
+        match self {
+            Self::Raw(_) if columns.iter().any(is_binary) => Content::Bytes,
+            Self::Avro(..) | Self::Protobuf(_) => Content::Bytes,
+            Self::Csv(options) => options.sheet.map_or(Content::Text(options.charset), Content::Sheet),
+            Self::Raw(options) if options.exact => Content::Lines(options.charset),
+            Self::Raw(options) => Content::Text(options.charset),
+            Self::Log(_) => Content::Lines(Charset::UTF_8),
+            _ => Content::Text(Charset::UTF_8),
+        }
+    }
+}
+
+/// How a file holds rows: as records one after the other, or by columns.
+#[derive(Debug, Clone)]
+pub enum FileFormat {
+    Records(Format),
+    Parquet(ParquetOptions),
+    Arrow,
+}
+
+impl FileFormat {
+    /// As [`Format::from_options`].
+    pub fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        match options.required("format")? {
+            "parquet" => {
+                options.declare("parquet.", &[parquet::OPTIONS]);
+                Ok(Self::Parquet(ParquetOptions::from_options(options)?))
+            }
+            "arrow" => Ok(Self::Arrow),
+            _ => Ok(Self::Records(Format::from_options(options)?)),
+        }
+    }
+
+    /// As [`Format::exact`].
+    pub fn exact(self, cuts_times: bool) -> Self {
+        match self {
+            Self::Records(format) => Self::Records(format.exact(cuts_times)),
+            Self::Parquet(_) | Self::Arrow => self,
+        }
+    }
+
+    /// Its name.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Records(format) => format.name(),
+            Self::Parquet(_) => "parquet",
+            Self::Arrow => "arrow",
+        }
+    }
+
+    /// As [`Format::add_metadata`].
+    pub fn add_metadata(&mut self, column: &MetadataColumn, key: &str) -> Result<usize, ConnectorError> {
+        match self {
+            Self::Records(format) => format.add_metadata(column, key),
+            Self::Parquet(_) | Self::Arrow => Err(ConnectorError::invalid(format!(
+                "Invalid metadata key '{}' in column '{}': {} files have no metadata of rows",
+                column.key,
+                column.name,
+                self.name()
+            ))),
+        }
+    }
+
+    /// As [`Format::check`].
+    pub fn check(&self, columns: &[Field]) -> Result<(), ConnectorError> {
+        match self {
+            Self::Records(format) => format.check(columns),
+            Self::Parquet(_) => parquet::check(columns),
+            Self::Arrow => Ok(()),
+        }
+    }
+
+    /// An encoder of files with these columns.
+    pub fn encoder(&self, columns: &[Field]) -> FileEncoder {
+        match self {
+            Self::Records(format) => FileEncoder::Records(format.encoder(columns)),
+            Self::Parquet(options) => {
+                FileEncoder::Parquet(Box::new(ParquetEncoder::new(options.clone(), columns)))
+            }
+            Self::Arrow => FileEncoder::Arrow(Box::new(IpcEncoder::new(IpcForm::File, columns))),
+        }
+    }
+}
+
+/// Writes rows as files, one after the other.
+pub enum FileEncoder {
+    Records(Box<dyn Encoder>),
+    Parquet(Box<ParquetEncoder>),
+    Arrow(Box<IpcEncoder>),
+}
+
+impl FileEncoder {
+    /// Appends what can be written already of the rows so far.
+    ///
+    /// # Errors
+    /// When a value has no form in the file.
+    pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
+        match self {
+            Self::Records(encoder) => encoder.encode(batch, out),
+            Self::Parquet(encoder) => encoder.encode(batch, out),
+            Self::Arrow(encoder) => encoder.encode(batch, out),
+        }
+    }
+
+    /// The memory of rows that are encoded but not appended to the output yet, in bytes.
+    pub fn buffered_bytes(&self) -> usize {
+        match self {
+            Self::Records(_) | Self::Arrow(_) => 0,
+            Self::Parquet(encoder) => encoder.buffered_bytes(),
+        }
+    }
+
+    /// Appends all that is missing of the file. What comes next is the start of another one.
+    ///
+    /// # Errors
+    /// As for [`FileEncoder::encode`].
+    pub fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
+        match self {
+            Self::Records(_) => Ok(()),
+            Self::Parquet(encoder) => encoder.end_file(out),
+            Self::Arrow(encoder) => encoder.end_file(out),
+        }
+    }
+}
+
+/// Whether rows of the format of that name are updated and deleted.
+pub fn is_change_log(name: &str) -> bool {
+    json::CHANGE_LOGS.contains(&name)
+}

@@ -1,0 +1,91 @@
+//! How a text of CSV is laid out: what divides its fields, which record is the header, and what stands around the rows.
+
+use streamkeeper_types::text::number::trim;
+
+use crate::csv::{CsvOptions, Records, TAIL_BYTES, notes};
+use crate::infer::Sample;
+
+/// What may stand between fields, the likeliest first.
+const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+/// So many records tell the delimiter.
+const DELIMITER_RECORDS: usize = 1_000;
+
+/// The delimiter that a first line `sep=;` tells spreadsheets, and how long that line is.
+pub(super) fn told(bytes: &[u8]) -> Option<(u8, usize)> {
+    let line = &bytes[..memchr::memchr(b'\n', bytes)?];
+    let line = line.strip_suffix(b"\r").unwrap_or(line);
+    let line = line.strip_prefix(b"\"").and_then(|line| line.strip_suffix(b"\"")).unwrap_or(line);
+    let (name, delimiter) = line.split_at_checked(4)?;
+    match delimiter {
+        [delimiter] if name.eq_ignore_ascii_case(b"sep=") => {
+            Some((*delimiter, memchr::memchr(b'\n', bytes)? + 1))
+        }
+        _ => None,
+    }
+}
+
+/// How many fields a record has up to its last one that is not empty.
+pub(super) fn filled(records: &Records, at: usize) -> usize {
+    let last = records.get(at).enumerate().filter(|(_, field)| !trim(field).is_empty()).last();
+    last.map_or(0, |(at, _)| at + 1)
+}
+
+/// What most of the numbers are that are not 0; of several the largest.
+pub(super) fn usual(counts: impl Iterator<Item = usize>) -> usize {
+    let mut counts: Vec<usize> = counts.filter(|count| *count > 0).collect();
+    counts.sort_unstable();
+    let groups = counts.chunk_by(|a, b| a == b);
+    groups.max_by_key(|group| group.len()).map_or(0, |group| group[0])
+}
+
+/// How the text looks with a delimiter: how many of a thousand records have the usual width, and that width.
+fn width(sample: &Sample, delimiter: u8) -> (usize, usize) {
+    let options = CsvOptions { delimiter, ..CsvOptions::default() };
+    let records = Records::read(&options, &sample.bytes, sample.whole, DELIMITER_RECORDS);
+    let widths: Vec<usize> =
+        (0..records.len()).filter(|at| filled(&records, *at) > 0).map(|at| records.get(at).len()).collect();
+    let usual = usual(widths.iter().copied());
+    let alike = widths.iter().filter(|width| **width == usual).count();
+    let all = widths.len() + usize::from(records.malformed.is_some());
+    (alike * 1_000 / all.max(1), usual)
+}
+
+/// The delimiter by which the most records have one width, and the most columns; `None`: nothing divides it.
+pub(super) fn delimiter(sample: &Sample) -> Option<u8> {
+    if let Some((delimiter, _)) = told(&sample.bytes) {
+        return Some(delimiter);
+    }
+    let found = DELIMITERS.iter().rev().map(|delimiter| (width(sample, *delimiter), *delimiter));
+    found.filter(|((_, width), _)| *width > 1).max_by_key(|(seen, _)| *seen).map(|(_, delimiter)| delimiter)
+}
+
+/// Whether a delimiter divides all lines alike: then a text without a telling name is CSV.
+pub(in crate::infer) fn is_csv(sample: &Sample) -> bool {
+    told(&sample.bytes).is_some()
+        || delimiter(sample).is_some_and(|delimiter| width(sample, delimiter).0 == 1_000)
+}
+
+/// Whether a blank stands behind each delimiter.
+pub(super) fn has_blanks(records: &Records) -> bool {
+    let behind = (0..records.len().min(DELIMITER_RECORDS)).flat_map(|at| records.get(at).skip(1));
+    let (mut all, mut with_blank) = (0, 0);
+    for field in behind.filter(|field| !trim(field).is_empty()) {
+        all += 1;
+        with_blank += usize::from(field.starts_with(b" "));
+    }
+    all > 1 && all == with_blank
+}
+
+/// How many of the last records are totals and notes.
+pub(super) fn count_notes(options: &CsvOptions, sample: &Sample, width: usize) -> usize {
+    let mut tail = &sample.tail[..];
+    if sample.whole {
+        tail = &sample.bytes[sample.bytes.len().saturating_sub(TAIL_BYTES)..];
+        if tail.len() < sample.bytes.len() {
+            // It begins within a record.
+            tail = memchr::memchr(b'\n', tail).map_or(&[][..], |line_end| &tail[line_end + 1..]);
+        }
+    }
+    notes(options, tail, width)
+        .map_or(0, |begin| Records::read(options, &tail[begin..], true, TAIL_BYTES).len())
+}

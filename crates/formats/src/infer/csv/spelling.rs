@@ -1,0 +1,240 @@
+//! How the people who wrote a table spell its numbers and dates.
+//!
+//! A column where it is clear speaks for those where it is not; one that is clearly of the other way is read in its own. What stays ambiguous is told.
+
+use std::cmp::Ordering;
+
+use streamkeeper_types::text::number::trim;
+use streamkeeper_types::text::written::{self, DateOrder, Written};
+
+use crate::csv::{OTHER_DECIMAL, Records};
+use crate::value_types::Seen;
+
+const COMMA: u8 = 1;
+const POINT: u8 = 2;
+const YMD: u8 = 4;
+const DMY: u8 = 8;
+const MDY: u8 = 16;
+const NUMBERS: u8 = COMMA | POINT;
+const DATES: u8 = YMD | DMY | MDY;
+
+/// The ways in which a text can be read, if it is a number or a date.
+fn ways(text: &[u8], possible: u8, plain: &mut Vec<u8>) -> u8 {
+    let mut ways = 0;
+    for (way, decimal) in [(COMMA, b','), (POINT, b'.')] {
+        plain.clear();
+        if possible & way != 0 && written::number(text, decimal, plain).is_some() {
+            ways |= way;
+        }
+    }
+    for (way, order) in [(YMD, DateOrder::Ymd), (DMY, DateOrder::Dmy), (MDY, DateOrder::Mdy)] {
+        if possible & way != 0 && written::moment(text, order).is_some() {
+            ways |= way;
+        }
+    }
+    ways
+}
+
+/// What the values of a column have in common.
+struct Column {
+    ways: u8,
+    /// One of them that can be read in several.
+    example: Vec<u8>,
+    /// The year comes first in its dates.
+    begins_with_year: bool,
+    /// The fewest and the most digits behind a point, and whether one of its values ends with a zero there.
+    fractions: (usize, usize, bool),
+}
+
+impl Column {
+    /// Whether it may number the items of a list, where 1.10 follows 1.9 and is not 1.1.
+    fn may_be_outline(&self) -> bool {
+        let (fewest, most, ends_with_zero) = self.fractions;
+        ends_with_zero && fewest != most
+    }
+}
+
+/// What was found out of a table.
+#[derive(Default)]
+pub(super) struct Spelling {
+    pub(super) written: Written,
+    /// For a person: what could be read in another way.
+    pub(super) remarks: Vec<String>,
+    /// The columns whose numbers can have only one decimal separator, and which.
+    clear: Vec<(String, u8)>,
+}
+
+impl Spelling {
+    /// The columns whose decimal separator is not the table's.
+    pub(super) fn others(&self) -> Vec<String> {
+        let others = self
+            .clear
+            .iter()
+            .filter(|(_, own)| self.written.decimal.is_some_and(|of_table| of_table != *own));
+        others.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// What somebody has said counts more.
+    pub(super) fn prefer(&mut self, given: Written) {
+        let Written { decimal, dates } = self.written;
+        self.written = Written { decimal: given.decimal.or(decimal), dates: given.dates.or(dates) };
+        let is_open = |remark: &String| {
+            !(given.dates.is_some() && remark.contains("csv.date-order")
+                || given.decimal.is_some() && remark.contains("'csv.decimal-separator'"))
+        };
+        self.remarks.retain(is_open);
+    }
+}
+
+/// Looks at all values of the columns that have some, by number; `seen` says what they are as they stand. `delimiter`: what divides the fields, if
+/// whoever wrote them has chosen it.
+pub(super) fn find(
+    names: &[String],
+    seen: &[Seen],
+    delimiter: Option<u8>,
+    values: impl Fn(usize, &mut dyn FnMut(&[u8]) -> bool),
+) -> Spelling {
+    let mut columns = Vec::new();
+    for (at, seen) in seen.iter().enumerate().filter(|(_, seen)| seen.has_any()) {
+        // A column of plain numbers speaks for the point if it has one.
+        let possible = if seen.is_typed() { NUMBERS } else { NUMBERS | DATES };
+        let (mut column, mut plain) = (
+            Column {
+                ways: possible,
+                example: Vec::new(),
+                begins_with_year: true,
+                fractions: (usize::MAX, 0, false),
+            },
+            Vec::new(),
+        );
+        let mut has_mark = false;
+        values(at, &mut |text| {
+            let text = trim(text);
+            let is_plain = text.iter().all(u8::is_ascii_digit);
+            if written::is_dash(text) {
+                has_mark = true;
+                column.ways &= NUMBERS;
+            } else if !is_plain {
+                has_mark |= text.strip_prefix(b"-").unwrap_or(text).iter().any(|byte| !byte.is_ascii_digit());
+                column.ways &= ways(text, column.ways, &mut plain);
+                if column.example.is_empty() || column.ways & DATES != 0 && column.example.len() > text.len()
+                {
+                    column.example = text.to_vec();
+                }
+                if let Some(point) = text.iter().rposition(|byte| *byte == b'.') {
+                    let (digits, (fewest, most, ends_with_zero)) = (text.len() - point - 1, column.fractions);
+                    column.fractions =
+                        (fewest.min(digits), most.max(digits), ends_with_zero || text.ends_with(b"0"));
+                }
+                column.begins_with_year &= text.iter().take(4).all(u8::is_ascii_digit);
+            } else {
+                column.ways &= NUMBERS;
+            }
+            column.ways != 0
+        });
+        if column.ways & DATES != 0 || (column.ways & NUMBERS != 0 && has_mark) {
+            columns.push((at, column));
+        }
+    }
+    let mut spelling = Spelling::default();
+    dates(names, &columns, &mut spelling);
+    numbers(names, seen, &columns, delimiter, &mut spelling);
+    spelling
+}
+
+fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut Spelling) {
+    let dates = || columns.iter().filter(|(_, column)| column.ways & DATES != 0);
+    let clear =
+        |way: u8| dates().any(|(_, column)| column.ways & way != 0 && column.ways & (DMY | MDY) == way);
+    let is_unclear = |column: &Column| column.ways & DATES == DMY | MDY;
+    spelling.written.dates = match (clear(DMY), clear(MDY)) {
+        _ if dates().next().is_none() => None,
+        (true, false) => Some(DateOrder::Dmy),
+        (false, true) => Some(DateOrder::Mdy),
+        // Points and names of months say what is what.
+        _ if dates().all(|(_, column)| column.begins_with_year || is_unclear(column)) => Some(DateOrder::Ymd),
+        _ => Some(DateOrder::Dmy),
+    };
+    if clear(DMY) != clear(MDY) {
+        return;
+    }
+    let unclear = dates().find(|(_, column)| is_unclear(column));
+    if let Some((at, column)) = unclear {
+        // No order is guessed for it, and so none for the others that would need one.
+        spelling.written.dates = dates().any(|(_, column)| !is_unclear(column)).then_some(DateOrder::Ymd);
+        let example = String::from_utf8_lossy(&column.example).into_owned();
+        spelling.remarks.push(format!(
+            "`{}` stays text, since {example} may begin with a day or a month: /*+ OPTIONS('csv.date-order' = 'DMY') */ or 'MDY' says which",
+            names[*at]
+        ));
+    }
+}
+
+fn numbers(
+    names: &[String],
+    seen: &[Seen],
+    columns: &[(usize, Column)],
+    delimiter: Option<u8>,
+    spelling: &mut Spelling,
+) {
+    let numbers =
+        || columns.iter().filter(|(_, column)| column.ways & NUMBERS != 0 && column.ways & DATES == 0);
+    let clear = |way: u8| numbers().filter(|(_, column)| column.ways & NUMBERS == way).count();
+    let is_needed = numbers().any(|(at, _)| !seen[*at].is_typed());
+    let (comma, point) = (clear(COMMA), clear(POINT));
+    let has_days_first = spelling.written.dates == Some(DateOrder::Dmy);
+    // Who has a decimal comma needs another delimiter than a comma.
+    let suits_comma = delimiter.is_some_and(|delimiter| delimiter != b',');
+    let is_comma = match comma.cmp(&point) {
+        Ordering::Greater => true,
+        Ordering::Less => false,
+        Ordering::Equal if comma > 0 => suits_comma,
+        Ordering::Equal => has_days_first && delimiter != Some(b',') || is_needed && suits_comma,
+    };
+    let (own, other) = if is_comma { ("comma", POINT) } else { ("point", COMMA) };
+    let is_unclear = |column: &Column| {
+        column.ways & NUMBERS == NUMBERS && column.example.iter().any(|byte| b",.".contains(byte))
+    };
+    let unclear = numbers().find(|(_, column)| is_unclear(column));
+    if let (0, 0, Some((at, column))) = (comma, point, unclear)
+        && delimiter != Some(b',')
+    {
+        let example = String::from_utf8_lossy(&column.example).into_owned();
+        spelling.remarks.push(format!(
+            "{example} in `{}` is read with a decimal {own}: /*+ OPTIONS('csv.decimal-separator' = '{}') */ reads the other number",
+            names[*at],
+            if is_comma { '.' } else { ',' }
+        ));
+    }
+    let has_comma = |column: &Column| is_unclear(column) && column.example.contains(&b',');
+    if let Some((at, column)) = numbers().find(|(_, column)| is_comma && comma > 0 && has_comma(column)) {
+        let (name, example) = (&names[*at], String::from_utf8_lossy(&column.example));
+        spelling.remarks.push(format!(
+            "{example} in `{name}` is read with a decimal comma, as in other columns: /*+ OPTIONS('{OTHER_DECIMAL}' = '{name}') */ reads the other number"
+        ));
+    }
+    if !is_needed && (!is_comma || numbers().next().is_none()) {
+        return;
+    }
+    spelling.written.decimal = Some(if is_comma { b',' } else { b'.' });
+    for (at, column) in numbers().filter(|(_, column)| column.ways & NUMBERS != NUMBERS) {
+        let (name, way) = (&names[*at], column.ways & NUMBERS);
+        if !(name.contains(';') || way == POINT && column.may_be_outline()) {
+            spelling.clear.push((name.clone(), if way == COMMA { b',' } else { b'.' }));
+        } else if way == other {
+            spelling.remarks.push(format!(
+                "`{name}` stays text, since the numbers of other columns have a decimal {own}: /*+ OPTIONS('{OTHER_DECIMAL}' = '{name}') */ reads it as numbers"
+            ));
+        }
+    }
+}
+
+/// The fields of one column, of the records from `first` up to `end`, as long as they are asked for.
+pub(super) fn each(
+    records: &Records,
+    rows: std::ops::Range<usize>,
+    column: usize,
+    take: &mut dyn FnMut(&[u8]) -> bool,
+) -> bool {
+    rows.filter_map(|at| records.field(at, column)).filter(|field| !trim(field).is_empty()).all(take)
+}

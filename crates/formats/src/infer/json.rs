@@ -1,0 +1,58 @@
+//! Columns of JSON records: one a line, or each over any number of lines.
+
+use streamkeeper_types::text::time::TimestampFormat;
+
+use super::{Inferred, Sample};
+use crate::json::Shape;
+use crate::value_types::Times;
+
+/// What the records say.
+pub(super) fn infer(samples: &[Sample]) -> Result<Inferred, String> {
+    let (mut records, mut multi_line) = (Shape::default(), false);
+    if let Err(reason) = lines(samples, &mut records) {
+        (records, multi_line) = (Shape::default(), true);
+        let add = |sample: &Sample| records.add_text(&sample.bytes, sample.whole);
+        let all = samples.iter().try_for_each(add);
+        if all.is_err() || records.is_empty() {
+            // Of a file with a record a line it helps to know which of them is wrong.
+            let is_several = reason.contains("json.multi-line") && !records.is_empty();
+            return Err(if is_several { all.err().unwrap_or(reason) } else { reason });
+        }
+    }
+    let times = records.times();
+    let mut columns = records.columns(times).ok_or("its records have more than 1,000 different names")?;
+    columns.retain(|column| !column.name.is_empty());
+    if columns.is_empty() {
+        return Err("there is no record with a field in the first bytes that are looked at".into());
+    }
+    let mut options = vec![("format", "json".to_owned())];
+    let times = match times {
+        Times::As(TimestampFormat::Sql) => None,
+        Times::As(TimestampFormat::Iso8601) => Some("ISO-8601"),
+        Times::Any => Some("ANY"),
+    };
+    options.extend(times.map(|times| ("json.timestamp-format.standard", times.to_owned())));
+    if multi_line {
+        options.push(("json.multi-line", "true".to_owned()));
+    }
+    let format = if multi_line { "json over several lines" } else { "json" };
+    Ok(Inferred { options, columns, format: format.to_owned(), remarks: Vec::new() })
+}
+
+/// Takes in the records of files that have them on their lines.
+fn lines(samples: &[Sample], records: &mut Shape) -> Result<(), String> {
+    for sample in samples {
+        let mut lines = sample.bytes.split(|byte| *byte == b'\n').enumerate().peekable();
+        while let Some((at, line)) = lines.next() {
+            if lines.peek().is_none() && !sample.whole {
+                // It is cut off. If it is all there is, the records stand on one line.
+                if at == 0 {
+                    return Err("its first line is longer than what is looked at".into());
+                }
+                break;
+            }
+            records.add_line(line).map_err(|reason| format!("{}, line {}: {reason}", sample.name, at + 1))?;
+        }
+    }
+    Ok(())
+}

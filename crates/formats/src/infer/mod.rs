@@ -1,0 +1,299 @@
+//! Files as a table without a definition: format, options and columns are found in their first bytes.
+//!
+//! - `csv`, `json`, `log`: what the text says; `self_described`: what Parquet and Arrow files say themselves; `partitions`: what their directories say;
+//!   `blanks`: those that only look like others
+//!
+//! Invariant: the table is an ordinary one of the `filesystem` connector. A later record that does not fit its columns is an error, never
+//! another value.
+
+mod blanks;
+mod csv;
+mod json;
+mod log;
+mod partitions;
+mod self_described;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use streamkeeper_text::Charset;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::Field;
+
+use crate::csv::{CsvOptions, TAIL_BYTES};
+use crate::file::content::Content;
+use crate::file::files::{self, InputFile};
+use crate::file::input::{PIPE_BYTES, first_bytes, last_bytes};
+use crate::file::workbook;
+use crate::options::Options;
+
+/// What is looked at of the first file, and of each further one.
+const FIRST_BYTES: usize = PIPE_BYTES;
+const FURTHER_BYTES: usize = 64 << 10;
+/// More files are taken to be like these.
+const FILES: usize = 64;
+/// So many columns are named in a line for people.
+const TOLD_COLUMNS: usize = 12;
+
+/// What was found out about files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InferredTable {
+    /// The options of a table of the `filesystem` connector.
+    pub options: Vec<(String, String)>,
+    /// The columns, those that tell the partition last.
+    pub columns: Vec<Field>,
+    /// How many of them that are.
+    pub partitions: usize,
+    /// Format and columns in a line, for a person.
+    pub summary: String,
+}
+
+/// The first bytes of a file.
+struct Sample {
+    name: String,
+    bytes: Vec<u8>,
+    /// These are all.
+    whole: bool,
+    /// Otherwise the last ones, if they can be had without the others.
+    tail: Vec<u8>,
+}
+
+/// What somebody has said of the files already, as options of a table.
+#[derive(Default)]
+struct Given {
+    options: BTreeMap<String, String>,
+    /// Those of the format, if one of them is there.
+    csv: Option<CsvOptions>,
+}
+
+impl Given {
+    fn new(options: &BTreeMap<String, String>) -> Result<Self, ConnectorError> {
+        let is_csv = options.keys().any(|name| name.starts_with("csv."));
+        let read = || CsvOptions::from_options(&Options::new("files", "filesystem", options));
+        Ok(Self { options: options.clone(), csv: is_csv.then(read).transpose()? })
+    }
+
+    fn value(&self, name: &str) -> Option<&str> {
+        self.options.get(name).map(String::as_str)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.options.contains_key(name)
+    }
+
+    /// The encoding of texts that are no Unicode.
+    fn charset(&self) -> Option<Charset> {
+        let name = self.value("csv.charset").or_else(|| self.value("raw.charset"))?;
+        Charset::named(name)
+    }
+}
+
+/// What its text says.
+struct Inferred {
+    /// The format's name for a person.
+    format: String,
+    options: Vec<(&'static str, String)>,
+    columns: Vec<Field>,
+    /// What could have been read in another way, for a person.
+    remarks: Vec<String>,
+}
+
+/// The table of the files that `path` stands for: a file, a directory, or a pattern; relative to `base_dir`. Options that are `given` are not
+/// guessed.
+///
+/// # Errors
+/// When there is no such file, it cannot be read, or its text is in no format that can be.
+pub fn infer_table(
+    path: &str,
+    base_dir: &Path,
+    given: &BTreeMap<String, String>,
+) -> Result<InferredTable, ConnectorError> {
+    // As `-` names standard input elsewhere.
+    let path = if path == "-" { "/dev/stdin" } else { path };
+    let given = Given::new(given)?;
+    let place = files::local_path(path, base_dir)?;
+    let files = files::list(&place)?;
+    let inferred = match self_described::Kind::of(&files) {
+        Some(kind) => self_described::infer(kind, &files),
+        None => {
+            let (samples, charset) = samples(&files, base_dir, &given)?;
+            infer(&samples, &given).map(|inferred| inferred.in_charset(charset))
+        }
+    };
+    let mut inferred = inferred.map_err(|reason| {
+        ConnectorError::invalid(format!(
+            "The columns of '{path}' cannot be told from its text: {reason}. CREATE TABLE declares them"
+        ))
+    })?;
+    let partitions = inferred.add_partitions(&files, &place);
+    if let Some(first) = files.first().filter(|file| workbook::is_workbook(&file.path)) {
+        inferred.name_sheet(&first.path, &given);
+    }
+    let mut options =
+        vec![("connector".to_owned(), "filesystem".to_owned()), ("path".to_owned(), path.to_owned())];
+    options.extend(inferred.options.into_iter().map(|(key, value)| (key.to_owned(), value)));
+    let mut told: Vec<String> =
+        inferred.columns.iter().take(TOLD_COLUMNS).map(|c| format!("{} {}", c.name, c.data_type)).collect();
+    if inferred.columns.len() > TOLD_COLUMNS {
+        told.push(format!("and {} more", inferred.columns.len() - TOLD_COLUMNS));
+    }
+    let mut summary = format!("'{path}' is {}: {}", inferred.format, told.join(", "));
+    for remark in &inferred.remarks {
+        summary = format!("{summary}. {remark}");
+    }
+    Ok(InferredTable { options, columns: inferred.columns, partitions, summary })
+}
+
+impl Inferred {
+    /// Adds the columns that stand in the names of directories, and says how many there are. A file's own columns come first.
+    fn add_partitions(&mut self, files: &[InputFile], place: &Path) -> usize {
+        let (mut partitions, null) = partitions::find(files, place);
+        partitions.retain(|partition| self.columns.iter().all(|column| column.name != partition.name));
+        if !partitions.is_empty() {
+            self.options.extend(null.map(|null| ("partition.default-name", null.to_owned())));
+        }
+        let count = partitions.len();
+        self.columns.append(&mut partitions);
+        count
+    }
+
+    /// Says which sheet of a workbook it is.
+    fn name_sheet(&mut self, path: &Path, given: &Given) {
+        // What cannot be read was told already, and a text that is named so has no sheets.
+        let Ok(sheet) = workbook::sheet(path, given.csv.as_ref().and_then(|csv| csv.sheet)) else { return };
+        let rest = self.format.strip_prefix("csv").unwrap_or_default();
+        self.format = format!("the sheet '{}'{rest}", sheet.name);
+        if !sheet.others.is_empty() {
+            let others = sheet.others.join("', '");
+            self.remarks.push(format!("/*+ OPTIONS('csv.sheet' = '…') */ reads another one: '{others}'"));
+        }
+    }
+
+    /// Says how the text is encoded, if it is no Unicode.
+    fn in_charset(mut self, charset: Charset) -> Self {
+        let format =
+            self.options.iter().find(|(name, _)| *name == "format").map(|(_, format)| format.as_str());
+        let option = match format {
+            Some("csv") => "csv.charset",
+            Some("raw") => "raw.charset",
+            _ => return self,
+        };
+        if charset != Charset::UTF_8 {
+            self.options.push((option, charset.name().to_owned()));
+            self.format = format!("{} in {}", self.format, charset.name());
+        }
+        self
+    }
+}
+
+/// The beginnings of the first files that have one, and the encoding of those that are no Unicode.
+fn samples(
+    files: &[InputFile],
+    base_dir: &Path,
+    given: &Given,
+) -> Result<(Vec<Sample>, Charset), ConnectorError> {
+    let mut samples = Vec::new();
+    let sheet = given.csv.as_ref().and_then(|csv| csv.sheet);
+    let content = |charset| sheet.map_or(Content::Text(charset), Content::Sheet);
+    let mut charset = given.charset().unwrap_or(Charset::UTF_8);
+    for file in files {
+        let name = file.path.strip_prefix(base_dir).unwrap_or(&file.path).display().to_string();
+        let most = if samples.is_empty() { FIRST_BYTES } else { FURTHER_BYTES };
+        let failed = |error: streamkeeper_dataflow::OperatorError| ConnectorError::invalid(error.to_string());
+        let (mut bytes, mut whole) = first_bytes(&file.path, most, content(charset)).map_err(failed)?;
+        let mut tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
+        let texts =
+            [&bytes, &tail].into_iter().filter(|text| charset == Charset::UTF_8 && !text.contains(&0));
+        let found = texts.map(|text| Charset::guess(text)).find(|charset| *charset != Charset::UTF_8);
+        if let Some(found) = found {
+            charset = found;
+            (bytes, whole) = first_bytes(&file.path, most, content(charset)).map_err(failed)?;
+            tail = if whole { Vec::new() } else { last_bytes(file, TAIL_BYTES, charset) };
+        }
+        if !bytes.is_empty() {
+            samples.push(Sample { name, bytes, whole, tail });
+        }
+        if samples.len() == FILES {
+            break;
+        }
+    }
+    Ok((samples, charset))
+}
+
+/// How a text is laid out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    /// With this delimiter, if the name tells it.
+    Csv(Option<u8>),
+    Json,
+    Lines,
+}
+
+fn infer(samples: &[Sample], given: &Given) -> Result<Inferred, String> {
+    let Some(first) = samples.first() else { return Err("there is nothing in it".into()) };
+    let layout = match given.value("format") {
+        Some("csv") => Layout::Csv(None),
+        Some("json") => Layout::Json,
+        Some("raw") => Layout::Lines,
+        Some(name @ ("nginx" | "apache" | "syslog")) => {
+            return Ok(Inferred {
+                format: format!("a log of {name}"),
+                options: vec![("format", name.to_owned())],
+                columns: crate::log::columns(name),
+                remarks: Vec::new(),
+            });
+        }
+        Some(other) => return Err(format!("format '{other}' does not say what the columns are")),
+        None if given.csv.is_some() => Layout::Csv(None),
+        None => layout(first)?,
+    };
+    for other in &samples[1..] {
+        if given.has("format") {
+            break;
+        }
+        let found = self::layout(other)?;
+        if found != layout && (found == Layout::Json || layout == Layout::Json) {
+            return Err(format!(
+                "{} and {} are of different formats; a pattern names those of one, such as 'logs/*.json'",
+                first.name, other.name
+            ));
+        }
+    }
+    let with_blanks = |mut inferred: Inferred| {
+        inferred.remarks.extend(blanks::remark(samples));
+        inferred
+    };
+    match layout {
+        Layout::Csv(delimiter) => csv::infer(samples, delimiter, given).map(with_blanks),
+        Layout::Json => json::infer(samples).map(with_blanks),
+        Layout::Lines => Ok(Inferred {
+            format: "text, a row for each line".to_owned(),
+            remarks: log::remark(first).into_iter().collect(),
+            options: vec![("format", "raw".to_owned())],
+            columns: vec![Field::new("line", streamkeeper_types::schema::DataType::string())],
+        }),
+    }
+}
+
+/// By the name, if that tells, else by the text.
+fn layout(sample: &Sample) -> Result<Layout, String> {
+    let name = sample.name.to_ascii_lowercase();
+    let name = [".gz", ".gzip", ".zip"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
+    if sample.bytes.contains(&0) {
+        return Err(format!("{} is no text", sample.name));
+    }
+    let begins = sample.bytes.iter().find(|byte| !byte.is_ascii_whitespace());
+    Ok(match name.rsplit_once('.').map_or("", |(_, extension)| extension) {
+        "csv" | "xlsx" | "xlsm" | "xlsb" | "xls" | "ods" => Layout::Csv(None),
+        "tsv" | "tab" => Layout::Csv(Some(b'\t')),
+        "json" | "jsonl" | "ndjson" => Layout::Json,
+        _ if matches!(begins, Some(b'{' | b'[')) && json::infer(std::slice::from_ref(sample)).is_ok() => {
+            Layout::Json
+        }
+        _ if !log::is_log(sample) && csv::layout::is_csv(sample) => Layout::Csv(None),
+        _ => Layout::Lines,
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,208 @@
+//! Values that a database writes in a way of its own: `infinity` and other times that a column of a query does not hold, years that do not have
+//! four digits, amounts of money.
+//!
+//! One of them would end the job, if nobody said what it is to become.
+
+use streamkeeper_dataflow::notice;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::text::time::{days_from_civil, parse_time, to_epoch};
+
+use super::column::Column;
+use crate::declared::{Declared, choice};
+use crate::options::Options;
+
+const OPTION: &str = "scan.infinity.mode";
+
+pub const INFINITY: Declared = choice(
+    OPTION,
+    &["LIMIT", "NULL", "FAIL"],
+    "`infinity`, `-infinity`, and a time that the column's type does not hold, are read as the last or first one that it holds (9999-12-31, 0001-01-01), \
+     as NULL, or end the job",
+);
+
+const NANOS_PER_DAY: i64 = 86_400_000_000_000;
+/// Days from 1970 to the first and the last day that SQL has.
+const FIRST_DAY: i64 = -719_162;
+const LAST_DAY: i64 = 2_932_896;
+
+/// What a time becomes that a column's type does not hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Infinity {
+    /// The last or the first one that it holds.
+    #[default]
+    Limit,
+    Null,
+    Fail,
+}
+
+/// What a text says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Read {
+    /// Days since 1970, and nanoseconds of the day.
+    Time(i64, i64),
+    /// Later than all others.
+    Last,
+    /// Earlier than all others.
+    First,
+}
+
+impl Infinity {
+    pub fn of(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        match options.get(OPTION).map(str::to_ascii_uppercase).as_deref() {
+            None | Some("LIMIT") => Ok(Self::Limit),
+            Some("NULL") => Ok(Self::Null),
+            Some("FAIL") => Ok(Self::Fail),
+            Some(other) => Err(options.invalid(OPTION, other, "LIMIT, NULL or FAIL")),
+        }
+    }
+
+    /// Appends a value whose text does not have the usual form. False: it is none, or the job is to end by it.
+    #[cold]
+    pub fn push(self, column: &mut Column, name: &str, text: &[u8]) -> bool {
+        if matches!(column, Column::Decimal { .. } | Column::Double(_)) {
+            return amount(text).is_some_and(|number| column.push_number(&number));
+        }
+        let Some(read) = read(text) else { return false };
+        let value = match (&*column, read) {
+            (Column::Date(_), Read::Time(days, _)) => Some(days).filter(|days| i32::try_from(*days).is_ok()),
+            (Column::Timestamp { per_second, .. }, Read::Time(days, nanos)) => {
+                to_epoch(days, nanos, *per_second)
+            }
+            (Column::Date(_) | Column::Time(_) | Column::Timestamp { .. }, Read::First | Read::Last) => None,
+            _ => return false,
+        };
+        let value = match value {
+            Some(value) => Some(value),
+            None if self == Self::Fail => return false,
+            None => {
+                let is_last = read == Read::Last || matches!(read, Read::Time(1.., _));
+                let becomes = match (self, is_last) {
+                    (Self::Null, _) => "NULL",
+                    (_, true) => "the last moment that its type holds",
+                    (_, false) => "the first moment that its type holds",
+                };
+                let text = String::from_utf8_lossy(text.strip_suffix(b"Z").unwrap_or(text));
+                notice::warn(format_args!(
+                    "column `{name}` has {text}, which is read as {becomes}; '{OPTION}' changes it"
+                ));
+                (self == Self::Limit).then(|| limit(column, is_last))
+            }
+        };
+        match (column, value) {
+            (column, None) => column.push_null(),
+            (Column::Date(column) | Column::Time(column), Some(value)) => column.values.push(value as i32),
+            (Column::Timestamp { values, .. }, Some(value)) => values.values.push(value),
+            _ => return false,
+        }
+        true
+    }
+}
+
+/// The number in `-$1,234.50`, as PostgreSQL's Java driver finds it.
+fn amount(text: &[u8]) -> Option<Vec<u8>> {
+    let (sign, digits) = match text {
+        [b'$', digits @ ..] => (None, digits),
+        [b'-', b'$', digits @ ..] => (Some(b'-'), digits),
+        _ => return None,
+    };
+    Some(sign.into_iter().chain(digits.iter().copied().filter(|byte| *byte != b',')).collect())
+}
+
+/// The last or the first time that a column's type holds.
+fn limit(column: &Column, is_last: bool) -> i64 {
+    match (column, is_last) {
+        (Column::Timestamp { per_second, .. }, true) => {
+            to_epoch(LAST_DAY, NANOS_PER_DAY - 1, *per_second).unwrap_or(i64::MAX)
+        }
+        (Column::Timestamp { per_second, .. }, false) => {
+            to_epoch(FIRST_DAY, 0, *per_second).unwrap_or(i64::MIN / per_second * per_second)
+        }
+        (Column::Time(_), true) => NANOS_PER_DAY / 1_000_000 - 1,
+        (Column::Time(_), false) => 0,
+        (_, true) => LAST_DAY,
+        (_, false) => FIRST_DAY,
+    }
+}
+
+/// Reads what PostgreSQL writes: `infinity`, `24:00:00`, `12345-01-01 00:00:00`, `0044-03-15 BC`; with a zone that is UTC, or without.
+fn read(text: &[u8]) -> Option<Read> {
+    let text = text.strip_suffix(b"Z").unwrap_or(text);
+    let (text, is_before_christ) = text.strip_suffix(b" BC").map_or((text, false), |text| (text, true));
+    let text = text.strip_suffix(b"+00").unwrap_or(text);
+    match text {
+        b"infinity" | b"24:00:00" => return Some(Read::Last),
+        b"-infinity" => return Some(Read::First),
+        _ => {}
+    }
+    let (date, nanos) = match text.iter().position(|byte| *byte == b' ') {
+        Some(at) => (&text[..at], parse_time(&text[at + 1..])?),
+        None => (text, 0),
+    };
+    let number = |digits: &[u8]| {
+        let is_one = (1..=7).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
+        is_one.then(|| digits.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')))
+    };
+    let mut parts = date.split(|byte| *byte == b'-').map(number);
+    let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
+    if parts.next().is_some() || year == 0 || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
+        return None;
+    }
+    // The year before the first is year 0.
+    let year = if is_before_christ { 1 - year } else { year };
+    Some(Read::Time(days_from_civil(year, month as u32, day as u32), nanos))
+}
+
+#[cfg(test)]
+mod tests {
+    use streamkeeper_types::schema::TypeKind;
+
+    use super::*;
+
+    #[test]
+    fn texts_are_read_as_postgresql_writes_them() {
+        assert_eq!(read(b"infinityZ"), Some(Read::Last));
+        assert_eq!(read(b"-infinity"), Some(Read::First));
+        assert_eq!(read(b"0001-01-01"), Some(Read::Time(FIRST_DAY, 0)));
+        assert_eq!(read(b"9999-12-31 00:00:01+00"), Some(Read::Time(LAST_DAY, 1_000_000_000)));
+        assert_eq!(read(b"10000-01-01 00:00:00Z"), Some(Read::Time(LAST_DAY + 1, 0)));
+        assert_eq!(read(b"0001-12-31 00:00:00+00 BC"), Some(Read::Time(FIRST_DAY - 1, 0)));
+        assert_eq!(read(b"0005-02-29 BC"), Some(Read::Time(days_from_civil(-4, 2, 29), 0)));
+        for other in [&b"0000-00-00"[..], b"2024-13-01", b"today", b"", b"2024-01-01 x"] {
+            assert_eq!(read(other), None, "{}", String::from_utf8_lossy(other));
+        }
+    }
+
+    #[test]
+    fn amounts_of_money_are_numbers() {
+        let mut column = Column::new(&TypeKind::Decimal { precision: 10, scale: 2 }.into());
+        assert!(Infinity::Fail.push(&mut column, "c", b"-$1,234.50"));
+        assert!(Infinity::Fail.push(&mut column, "c", b"$0.05"));
+        assert!(!Infinity::Limit.push(&mut column, "c", b"1.234,50 \xe2\x82\xac"));
+        let Column::Decimal { values, .. } = column else { panic!("it is one") };
+        assert_eq!(values.values, [-123_450, 5]);
+    }
+
+    #[test]
+    fn what_a_type_does_not_hold_becomes_its_limit_or_null_or_is_an_error() {
+        let read = |kind: TypeKind, infinity: Infinity, text: &[u8]| {
+            let mut column = Column::new(&kind.into());
+            infinity.push(&mut column, "c", text).then(|| match &column {
+                Column::Date(days) if !days.ends_with_null() => i64::from(days.values[0]),
+                Column::Time(millis) if !millis.ends_with_null() => i64::from(millis.values[0]),
+                Column::Timestamp { values, .. } if !values.ends_with_null() => values.values[0],
+                _ => -1,
+            })
+        };
+        use Infinity::{Fail, Limit, Null};
+        assert_eq!(read(TypeKind::Date, Limit, b"infinity"), Some(LAST_DAY));
+        assert_eq!(read(TypeKind::Date, Limit, b"-infinity"), Some(FIRST_DAY));
+        assert_eq!(read(TypeKind::Date, Null, b"infinity"), Some(-1));
+        assert_eq!(read(TypeKind::Date, Fail, b"infinity"), None);
+        assert_eq!(read(TypeKind::Date, Fail, b"10000-01-01"), Some(LAST_DAY + 1), "it is held");
+        assert_eq!(read(TypeKind::Time(0), Limit, b"24:00:00"), Some(86_399_999));
+        assert_eq!(read(TypeKind::TimestampLtz(3), Limit, b"infinityZ"), Some(253_402_300_799_999));
+        assert_eq!(read(TypeKind::Timestamp(9), Limit, b"infinity"), Some(i64::MAX));
+        assert_eq!(read(TypeKind::Timestamp(9), Limit, b"3000-01-01 00:00:00"), Some(i64::MAX));
+        assert_eq!(read(TypeKind::Int, Limit, b"infinity"), None);
+    }
+}

@@ -1,0 +1,302 @@
+//! The rows of a file, or of a stream that was written to one, from its beginning on.
+//!
+//! Invariant: no length in a file is believed before it was compared with the bytes that are there.
+
+use std::collections::HashMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, RecordBatch, RecordBatchOptions, new_null_array};
+use arrow::buffer::Buffer;
+use arrow::datatypes::SchemaRef;
+use arrow::error::ArrowError;
+use arrow::ipc::convert::try_fb_to_schema;
+use arrow::ipc::reader::{RecordBatchDecoder, read_dictionary};
+use arrow::ipc::{CompressionType, Message, RecordBatch as Header, root_as_message};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::plain::{no_values, plain};
+use crate::codec::BATCH_ROWS;
+use crate::file::ranges::Ranges;
+use crate::parquet::{held, sql_type};
+
+/// A file begins and ends with it; a stream does not.
+const MAGIC: &[u8; 6] = b"ARROW1";
+/// What a stream begins with, and each of its messages.
+const CONTINUATION: [u8; 4] = [0xff; 4];
+/// The marker, and the length of what describes the message.
+const PREFIX_BYTES: u64 = 8;
+/// What a file has in front of its first message, and behind its footer: that one's length, and the magic.
+const HEAD_BYTES: u64 = 8;
+const TAIL_BYTES: u64 = 10;
+const MAX_PADDING: u64 = 128;
+/// A record batch is read whole.
+const MAX_MESSAGE_BYTES: u64 = 2 << 30;
+/// LZ4 makes no more bytes of one.
+const MOST_COMPRESSED: i64 = 255;
+/// Not all types need bytes for their rows.
+const MAX_ROWS: i64 = 1 << 31;
+
+/// Why the next record batch cannot be had.
+enum Trouble {
+    Read(std::io::Error),
+    Damaged(String),
+}
+
+impl From<std::io::Error> for Trouble {
+    fn from(error: std::io::Error) -> Self {
+        Self::Read(error)
+    }
+}
+
+impl From<ArrowError> for Trouble {
+    fn from(error: ArrowError) -> Self {
+        Self::Damaged(error.to_string())
+    }
+}
+
+fn damaged<T>(reason: &str) -> Result<T, Trouble> {
+    Err(Trouble::Damaged(reason.to_owned()))
+}
+
+/// The messages of a file.
+struct Messages {
+    ranges: Ranges,
+    schema: Option<SchemaRef>,
+    dictionaries: HashMap<i64, ArrayRef>,
+    /// The next message.
+    at: u64,
+    /// Behind the last one.
+    end: u64,
+}
+
+impl Messages {
+    fn open(path: &Path) -> Result<Self, Trouble> {
+        let ranges = Ranges::open(path)?;
+        let (mut at, mut end) = (0, ranges.length);
+        if end >= HEAD_BYTES + TAIL_BYTES && ranges.read(0, MAGIC.len())? == MAGIC {
+            let tail = ranges.read(end - TAIL_BYTES, TAIL_BYTES as usize)?;
+            let Some((length, _)) = tail.split_first_chunk::<4>().filter(|(_, magic)| magic == MAGIC) else {
+                return damaged("it does not end as an Arrow file: it is cut, or still being written");
+            };
+            let footer = u64::from(u32::from_le_bytes(*length));
+            end = end.saturating_sub(TAIL_BYTES + footer);
+            // Some writers align the first message to more than it needs.
+            let padding = (end.saturating_sub(HEAD_BYTES)).min(MAX_PADDING);
+            let head = ranges.read(HEAD_BYTES, padding as usize)?;
+            at = HEAD_BYTES + head.iter().position(|byte| *byte != 0).unwrap_or(0) as u64;
+        }
+        let mut messages = Self { ranges, schema: None, dictionaries: HashMap::new(), at, end };
+        // The first message is the schema.
+        messages.next()?;
+        Ok(messages)
+    }
+
+    fn schema(&self) -> Result<SchemaRef, Trouble> {
+        self.schema.clone().map_or_else(|| damaged("it has no schema"), Ok)
+    }
+
+    /// The next record batch; `None`: the message was another one, or there is none.
+    fn next(&mut self) -> Result<Option<RecordBatch>, Trouble> {
+        let left = self.end.saturating_sub(self.at);
+        if left < PREFIX_BYTES {
+            self.at = self.end;
+            return if left == 0 { Ok(None) } else { damaged("it ends within a message") };
+        }
+        let prefix = self.ranges.read(self.at, PREFIX_BYTES as usize)?;
+        let (marker, length) = prefix.split_at(4);
+        let length = u64::from(length.iter().rev().fold(0, |length, byte| length << 8 | u32::from(*byte)));
+        if marker != CONTINUATION {
+            return damaged("a message does not begin as one");
+        }
+        if length == 0 {
+            self.at = self.end;
+            return Ok(None);
+        }
+        if length > left - PREFIX_BYTES {
+            return damaged("it ends within a message");
+        }
+        let metadata = self.ranges.read(self.at + PREFIX_BYTES, length as usize)?;
+        let Ok(message) = root_as_message(&metadata) else { return damaged("a message has no description") };
+        let body = u64::try_from(message.bodyLength()).unwrap_or(u64::MAX);
+        if body > left - PREFIX_BYTES - length {
+            return damaged("it ends within a message");
+        }
+        if body > MAX_MESSAGE_BYTES {
+            return damaged("it has a record batch of more than 2 GiB: write it in smaller ones");
+        }
+        let bytes = self.ranges.read(self.at + PREFIX_BYTES + length, body as usize)?;
+        self.at += PREFIX_BYTES + length + body;
+        // Of a damaged column, Arrow's reader asserts some of what it needs. Nothing is read after an error.
+        catch_unwind(AssertUnwindSafe(|| self.take(message, &Buffer::from_vec(bytes))))
+            .unwrap_or_else(|_| damaged("a column cannot be as it says"))
+    }
+
+    fn take(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, Trouble> {
+        let version = message.version();
+        if let Some(schema) = message.header_as_schema() {
+            self.schema = Some(Arc::new(try_fb_to_schema(schema)?));
+            return Ok(None);
+        }
+        let schema = self.schema()?;
+        if let Some(dictionary) = message.header_as_dictionary_batch() {
+            let Some(values) = dictionary.data() else { return damaged("a dictionary has no values") };
+            check(values, body)?;
+            read_dictionary(body, dictionary, &schema, &mut self.dictionaries, &version)?;
+            return Ok(None);
+        }
+        let Some(batch) = message.header_as_record_batch() else {
+            return damaged("it has a message of an unknown kind");
+        };
+        check(batch, body)?;
+        let decoder = RecordBatchDecoder::try_new(body, batch, schema, &self.dictionaries, &version)?;
+        Ok(Some(decoder.read_record_batch()?))
+    }
+}
+
+/// Refuses columns that are not where they should be, or say to be larger than they can be: so much memory is taken for them.
+fn check(header: Header<'_>, body: &[u8]) -> Result<(), Trouble> {
+    if header.compression().is_some_and(|compression| compression.codec() == CompressionType::ZSTD) {
+        return damaged(
+            "its columns are compressed with zstd; write it with compression=\"lz4\", or without",
+        );
+    }
+    let rows = |rows: i64| (0..=MAX_ROWS).contains(&rows);
+    if !rows(header.length()) || header.nodes().into_iter().flatten().any(|node| !rows(node.length())) {
+        return damaged("it has a number of rows that cannot be");
+    }
+    for buffer in header.buffers().into_iter().flatten() {
+        let (offset, length) = (usize::try_from(buffer.offset()), usize::try_from(buffer.length()));
+        let (Ok(offset), Ok(length)) = (offset, length) else { return damaged("a column has no place") };
+        let Some(bytes) = offset.checked_add(length).and_then(|end| body.get(offset..end)) else {
+            return damaged("a column is longer than the file");
+        };
+        if header.compression().is_some() && !bytes.is_empty() {
+            let whole = bytes.first_chunk::<8>().map(|length| i64::from_le_bytes(*length));
+            if whole.is_none_or(|whole| whole > buffer.length().saturating_mul(MOST_COMPRESSED)) {
+                return damaged("a column is larger than it can be");
+            }
+        }
+    }
+    Ok(())
+}
+
+fn failed(path: &Path, trouble: &Trouble) -> OperatorError {
+    match trouble {
+        Trouble::Read(error) => OperatorError::io(format!("cannot read {}", path.display()), error),
+        Trouble::Damaged(reason) => OperatorError::fatal(format!(
+            "{}: it is no Arrow file that can be read: {reason}",
+            path.display()
+        )),
+    }
+}
+
+/// The columns of a table with all that is in a file; those that no type of SQL holds are left out, and returned by name.
+///
+/// # Errors
+/// When it cannot be read.
+pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>)> {
+    let schema = Messages::open(path).and_then(|messages| messages.schema()).map_err(|e| failed(path, &e))?;
+    let (mut columns, mut unknown) = (Vec::new(), Vec::new());
+    for field in schema.fields() {
+        match no_values(field.data_type()).ok().and_then(|values| sql_type(values.data_type())) {
+            Some(kind) => columns.push(Field::new(field.name(), kind.into())),
+            None => unknown.push(field.name().clone()),
+        }
+    }
+    Ok((columns, unknown))
+}
+
+/// The rows of a file from a place on.
+pub struct IpcRows {
+    messages: Messages,
+    columns: Vec<Field>,
+    schema: SchemaRef,
+    /// Of each column, if the file has it.
+    places: Vec<Option<usize>>,
+    /// What was read, but not given yet.
+    rest: Option<RecordBatch>,
+    position: u64,
+}
+
+impl IpcRows {
+    /// These columns of all rows but the first `position`.
+    ///
+    /// # Errors
+    /// When it cannot be read, or has fewer rows.
+    pub fn open(path: &Path, columns: &[Field], position: u64) -> OperatorResult<Self> {
+        let opened = Messages::open(path).and_then(|messages| Ok((messages.schema()?, messages)));
+        let (stored, messages) = opened.map_err(|error| failed(path, &error))?;
+        let place = |column: &Field| stored.fields().iter().position(|field| *field.name() == column.name);
+        let mut rows = Self {
+            places: columns.iter().map(place).collect(),
+            schema: to_arrow_schema(columns),
+            columns: columns.to_vec(),
+            messages,
+            rest: None,
+            position: 0,
+        };
+        while rows.position < position {
+            let left = usize::try_from(position - rows.position).unwrap_or(usize::MAX);
+            if rows.take(left)?.is_none() {
+                return Err(OperatorError::fatal(format!(
+                    "{} has fewer than the {position} rows that had been read of it when the checkpoint was taken: it was replaced; start \
+                     without the checkpoint to read it anew",
+                    path.display()
+                )));
+            }
+        }
+        Ok(rows)
+    }
+
+    /// How many rows of the file are behind.
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// At most `max_rows` rows; `None` at the end.
+    ///
+    /// # Errors
+    /// When the file is damaged, or a value is beyond what its column holds.
+    pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
+        let Some(batch) = self.take(max_rows.min(BATCH_ROWS))? else { return Ok(None) };
+        let values = |(column, place): (&Field, &Option<usize>)| {
+            let Some(place) = place else {
+                return Ok(new_null_array(&column.data_type.to_arrow(), batch.num_rows()));
+            };
+            let values = plain(batch.column(*place)).and_then(|values| held(&values, &column.data_type));
+            values.map_err(|error| {
+                let reason = match error {
+                    ArrowError::CastError(reason) => reason,
+                    other => other.to_string(),
+                };
+                let path = self.messages.ranges.path.display();
+                OperatorError::fatal(format!("{path}, column `{}`: {reason}", column.name))
+            })
+        };
+        let values = self.columns.iter().zip(&self.places).map(values).collect::<OperatorResult<Vec<_>>>()?;
+        let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
+        Ok(Some(RecordBatch::try_new_with_options(Arc::clone(&self.schema), values, &options)?))
+    }
+
+    /// The next rows as they are stored.
+    fn take(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
+        loop {
+            if let Some(batch) = self.rest.take().filter(|batch| batch.num_rows() > 0) {
+                let rows = batch.num_rows().min(max_rows);
+                if rows < batch.num_rows() {
+                    self.rest = Some(batch.slice(rows, batch.num_rows() - rows));
+                }
+                self.position += rows as u64;
+                return Ok(Some(batch.slice(0, rows)));
+            }
+            if self.messages.at >= self.messages.end {
+                return Ok(None);
+            }
+            let path = &self.messages.ranges.path.clone();
+            self.rest = self.messages.next().map_err(|error| failed(path, &error))?;
+        }
+    }
+}

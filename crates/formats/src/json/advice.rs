@@ -1,0 +1,80 @@
+//! What a malformed record should have been, and what to do: for messages only.
+
+use streamkeeper_types::text::time::TimestampFormat;
+
+use super::JsonOptions;
+use crate::codec::shorten;
+use crate::column::Column;
+use crate::csv::type_name;
+
+/// What the values of a column look like.
+pub(super) fn form(column: &Column, options: &JsonOptions) -> String {
+    let iso = options.timestamps == TimestampFormat::Iso8601;
+    let form = match column {
+        Column::Decimal { precision, scale, .. } => return format!("a DECIMAL({precision}, {scale})"),
+        Column::Timestamp { zoned: false, .. } if iso => "a TIMESTAMP (yyyy-MM-ddTHH:mm:ss[.fraction])",
+        Column::Timestamp { .. } if iso => "a TIMESTAMP_LTZ (yyyy-MM-ddTHH:mm:ss[.fraction]Z)",
+        Column::Binary(_) => "a text of base64",
+        Column::List { .. } => "an ARRAY",
+        Column::Map { .. } => "a MAP, which is an object",
+        Column::Row { .. } => "a ROW, which is an object",
+        other => type_name(other),
+    };
+    form.to_owned()
+}
+
+/// A value is not of its column's type: the form that is expected, and the usual causes.
+#[cold]
+pub(super) fn not_of_type(column: &Column, value: &[u8], options: &JsonOptions) -> String {
+    let text = value.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
+    let iso = options.timestamps == TimestampFormat::Iso8601;
+    let form = form(column, options);
+    let name = &options.name;
+    let is_debezium = name.ends_with("debezium-json");
+    let hint = match (column, text) {
+        (Column::Decimal { .. }, Some(_)) if is_debezium => format!(
+            "; Debezium writes decimals as bytes, of which the record's schema says the scale: let Kafka Connect write it \
+             (value.converter.schemas.enable=true) and set '{name}.schema-include' = 'true', or set Debezium's decimal.handling.mode=string"
+        ),
+        (Column::Timestamp { .. } | Column::Time(_), None)
+            if is_debezium && value.first().is_some_and(u8::is_ascii_digit) =>
+        {
+            format!(
+                "; Debezium writes times as numbers, of which the record's schema says the unit: let Kafka Connect write it \
+                 (value.converter.schemas.enable=true) and set '{name}.schema-include' = 'true', or read a BIGINT, of which \
+                 TO_TIMESTAMP_LTZ makes a time"
+            )
+        }
+        (Column::Timestamp { .. }, None) if value.first().is_some_and(u8::is_ascii_digit) => {
+            "; read a number of seconds or milliseconds as a BIGINT, of which TO_TIMESTAMP_LTZ makes a time"
+                .into()
+        }
+        (Column::Timestamp { .. }, Some(text)) if !iso && text.get(10) == Some(&b'T') => {
+            format!("; times with a T need '{name}.timestamp-format.standard' = 'ISO-8601'")
+        }
+        (Column::Timestamp { .. }, Some(text)) if iso && text.get(10) == Some(&b' ') => {
+            format!("; times with a blank need '{name}.timestamp-format.standard' = 'SQL'")
+        }
+        (Column::Timestamp { zoned: false, .. }, Some([.., b'Z'])) => {
+            "; a time that ends with Z is a TIMESTAMP_LTZ".into()
+        }
+        _ => String::new(),
+    };
+    format!("{} is not {form}{hint}", shorten(value))
+}
+
+/// For a line with a part of a record. `cut`: it ended too early.
+#[cold]
+pub(super) fn lines(line: &[u8], cut: bool) -> &'static str {
+    let line = line.trim_ascii();
+    let goes_on = matches!(line.last(), Some(b'{' | b'[' | b','));
+    match line.first() {
+        Some(b'{' | b'[') if cut && !goes_on => "; the record is cut off",
+        Some(b'"' | b'}') => SEVERAL_LINES,
+        _ if cut => SEVERAL_LINES,
+        _ => "",
+    }
+}
+
+const SEVERAL_LINES: &str = "; a record has to stand on one line: 'json.multi-line' = 'true' reads a file that has them over several, and \
+     `jq -c . FILE` writes one a line";

@@ -1,0 +1,508 @@
+//! Change logs: what Debezium, Canal, Maxwell and Oracle GoldenGate write of a database's tables, a JSON record for each change.
+//!
+//! Invariant: the rows of one record are decoded all or not at all, and in their order: of an update the row before it comes first.
+
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, AsArray, Int8Array, RecordBatch, RecordBatchOptions};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Schema, SchemaRef};
+use regex::Regex;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::schema::Field;
+
+use super::JsonOptions;
+use super::connect::{Form, Forms};
+use super::encode::{key, write_object};
+use super::origin::{Origin, keys};
+use super::parser::Parser;
+use crate::cells;
+use crate::codec::{Decoder, Doubt, Doubts, Encoder, RecordError, projected_schema};
+use crate::column::Column;
+use crate::declared::{Declared, flag, text};
+use crate::options::Options;
+
+/// Who writes the change log.
+#[derive(Debug, Clone)]
+pub(super) enum Dialect {
+    /// With a schema around each record, or not.
+    Debezium {
+        with_schema: bool,
+    },
+    /// Of databases and tables whose names match.
+    Canal {
+        database: Option<Regex>,
+        table: Option<Regex>,
+    },
+    Maxwell,
+    Ogg,
+}
+
+/// The formats of this kind.
+pub(crate) const NAMES: [&str; 4] = ["canal-json", "debezium-json", "maxwell-json", "ogg-json"];
+
+pub(crate) const CANAL_OPTIONS: &[Declared] = &[
+    text("database.include", "all", "a regular expression for whole names; other databases are left out"),
+    text("table.include", "all", "the same for tables"),
+];
+pub(crate) const DEBEZIUM_OPTIONS: &[Declared] =
+    &[flag("schema-include", "false", "each record has its schema around it")];
+
+/// Flink's options of one of the [`NAMES`].
+#[derive(Debug, Clone)]
+pub struct ChangeOptions {
+    dialect: Dialect,
+    json: JsonOptions,
+    /// Columns behind those of the rows.
+    origins: Vec<Origin>,
+}
+
+impl ChangeOptions {
+    pub(crate) fn from_options(name: &str, options: &Options<'_>) -> Result<Self, ConnectorError> {
+        let pattern = |option: &str| {
+            let option = format!("canal-json.{option}.include");
+            let Some(text) = options.get(&option) else { return Ok(None) };
+            let pattern = Regex::new(&format!("^(?:{text})$"));
+            pattern.map(Some).map_err(|_| options.invalid(&option, text, "a regular expression"))
+        };
+        let dialect = match name {
+            "canal-json" => Dialect::Canal { database: pattern("database")?, table: pattern("table")? },
+            "maxwell-json" => Dialect::Maxwell,
+            "ogg-json" => Dialect::Ogg,
+            _ => Dialect::Debezium { with_schema: options.bool("debezium-json.schema-include", false)? },
+        };
+        let json = JsonOptions::from_options(options, name)?;
+        let either_time = matches!(dialect, Dialect::Debezium { .. });
+        Ok(Self { dialect, json: JsonOptions { either_time, ..json }, origins: Vec::new() })
+    }
+
+    /// Adds a column with what the format knows of a record, and tells how many there are behind the others before it; an error says what
+    /// there is.
+    pub fn add_metadata(&mut self, key: &str, name: &str) -> Result<usize, &'static str> {
+        let origin = Origin::new(&self.dialect, key, name).ok_or_else(|| keys(&self.dialect))?;
+        self.origins.push(origin);
+        Ok(self.origins.len() - 1)
+    }
+
+    pub fn name(&self) -> &'static str {
+        match self.dialect {
+            Dialect::Canal { .. } => "canal-json",
+            Dialect::Debezium { .. } => "debezium-json",
+            Dialect::Maxwell => "maxwell-json",
+            Dialect::Ogg => "ogg-json",
+        }
+    }
+
+    pub(crate) fn ignores_parse_errors(&self) -> bool {
+        self.json.ignore_parse_errors
+    }
+
+    /// The fields with the row before the change, the one after it, and the kind of the change.
+    fn fields(&self) -> [&'static str; 3] {
+        match self.dialect {
+            Dialect::Canal { .. } | Dialect::Maxwell => ["old", "data", "type"],
+            Dialect::Debezium { .. } => ["before", "after", "op"],
+            Dialect::Ogg => ["before", "after", "op_type"],
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Insert,
+    Update,
+    Delete,
+    /// Of no row.
+    Nothing,
+}
+
+impl Change {
+    fn named(dialect: &Dialect, name: &str) -> Option<Self> {
+        Some(match (dialect, name) {
+            (Dialect::Debezium { .. }, "c" | "r")
+            | (Dialect::Canal { .. }, "INSERT")
+            | (Dialect::Maxwell, "insert" | "bootstrap-insert")
+            | (Dialect::Ogg, "I") => Self::Insert,
+            (Dialect::Debezium { .. }, "u")
+            | (Dialect::Canal { .. }, "UPDATE")
+            | (Dialect::Maxwell, "update")
+            | (Dialect::Ogg, "U") => Self::Update,
+            (Dialect::Debezium { .. }, "d")
+            | (Dialect::Canal { .. }, "DELETE")
+            | (Dialect::Maxwell, "delete")
+            | (Dialect::Ogg, "D") => Self::Delete,
+            (Dialect::Canal { .. }, "CREATE")
+            | (Dialect::Maxwell, "bootstrap-start" | "bootstrap-complete")
+            | (Dialect::Ogg, "T") => Self::Nothing,
+            _ => return None,
+        })
+    }
+}
+
+/// Where the parts of a record are, and what it says of itself.
+#[derive(Default)]
+struct Record {
+    before: Option<usize>,
+    after: Option<usize>,
+    change: Option<Change>,
+    payload: Option<usize>,
+    /// Where it begins and ends.
+    schema: Option<(usize, usize)>,
+    is_other_table: bool,
+}
+
+/// Decodes lines of a record each.
+pub(crate) struct ChangeDecoder {
+    options: ChangeOptions,
+    names: Vec<String>,
+    /// Those of the rows, and behind them the metadata.
+    columns: Vec<Column>,
+    /// The metadata that is read, and where it is in the record at hand.
+    origins: Vec<Origin>,
+    places: Vec<Option<usize>>,
+    forms: Forms,
+    /// For each column of the output, which of `columns` it is.
+    projection: Vec<usize>,
+    schema: SchemaRef,
+    kinds: Vec<i8>,
+    /// Of the record at hand: the kind, what its changed fields were, and the row.
+    rows: Vec<(i8, Option<usize>, usize)>,
+    skipped: u64,
+    scratch: Vec<u8>,
+    doubts: Doubts,
+}
+
+impl ChangeDecoder {
+    /// A decoder of the columns in `projection`, in its order, and the row kind.
+    pub(crate) fn new(options: ChangeOptions, columns: &[Field], projection: &[usize]) -> Self {
+        let mut kept = projection.to_vec();
+        kept.sort_unstable();
+        kept.dedup();
+        let origins = &options.origins;
+        let all: Vec<Field> =
+            columns.iter().chain(origins.iter().map(|origin| &origin.field)).cloned().collect();
+        let mut fields = projected_schema(&all, projection).fields().to_vec();
+        fields.push(Arc::new(ArrowField::new(ROW_KIND_COLUMN, ArrowType::Int8, false)));
+        let origins: Vec<Origin> =
+            kept.iter().filter_map(|i| origins.get(i.checked_sub(columns.len())?).cloned()).collect();
+        let values: Vec<Column> = kept.iter().map(|i| Column::new(&all[*i].data_type)).collect();
+        let rows = kept.len() - origins.len();
+        let forms = match options.dialect {
+            Dialect::Debezium { .. } => values[..rows].iter().map(Form::of_column).collect(),
+            _ => vec![None; rows],
+        };
+        Self {
+            names: kept[..rows].iter().map(|i| columns[*i].name.clone()).collect(),
+            columns: values,
+            places: vec![None; origins.len()],
+            origins,
+            forms: Forms::new(forms),
+            options,
+            projection: projection.iter().filter_map(|i| kept.binary_search(i).ok()).collect(),
+            schema: Arc::new(Schema::new(fields)),
+            kinds: Vec::new(),
+            rows: Vec::new(),
+            skipped: 0,
+            scratch: Vec::new(),
+            doubts: Doubts::default(),
+        }
+    }
+
+    /// Appends the rows of a line's record.
+    fn record(&mut self, line: &[u8], from: usize) -> Result<(), String> {
+        let mut parser = Parser {
+            bytes: line,
+            at: 0,
+            options: &self.options.json,
+            scratch: &mut self.scratch,
+            skipped: &mut self.skipped,
+            cut: false,
+            doubts: &mut self.doubts,
+            line: from,
+        };
+        let in_envelope = matches!(self.options.dialect, Dialect::Debezium { with_schema: true });
+        self.places.fill(None);
+        let mut note = |name: &[u8], at: Option<usize>, in_envelope: bool| {
+            for (origin, place) in self.origins.iter().zip(&mut self.places) {
+                if origin.is_in(name, in_envelope) {
+                    *place = at;
+                }
+            }
+        };
+        let mut record = parser.record(&self.options, &mut |name, at| note(name, at, in_envelope))?;
+        let (rows, metadata) = self.columns.split_at_mut(self.names.len());
+        if in_envelope {
+            let name = &self.options.json.name;
+            parser.at = record
+                .payload
+                .ok_or_else(|| format!("the record has no `payload`: is '{name}.schema-include' right?"))?;
+            if let Some((start, end)) = record.schema {
+                self.forms.read(&line[start..end], &self.names, rows)?;
+            }
+            record = parser.record(&self.options, &mut |name, at| note(name, at, false))?;
+        }
+        let [before_name, after_name, change_name] = self.options.fields();
+        let change = match record.change {
+            _ if record.is_other_table => return Ok(()),
+            Some(Change::Nothing) => return Ok(()),
+            Some(change) => change,
+            None if record.payload.is_some() => {
+                let name = &self.options.json.name;
+                return Err(format!("the record has a schema: set '{name}.schema-include' = 'true'"));
+            }
+            None => return Err(format!("the record has no `{change_name}`")),
+        };
+        let missing = |name: &str| match name {
+            "before" => "`before` is null: in PostgreSQL, the table needs REPLICA IDENTITY FULL".to_owned(),
+            name => format!("`{name}` is null"),
+        };
+        let after = || record.after.ok_or_else(|| missing(after_name));
+        let before = || record.before.ok_or_else(|| missing(before_name));
+        self.rows.clear();
+        // Canal and Maxwell have the row in one place, and in another what its changed fields were.
+        if let Dialect::Canal { .. } | Dialect::Maxwell = self.options.dialect {
+            let changed = record.before.map_or(Ok(Vec::new()), |at| parser.elements(at))?;
+            for (i, row) in parser.elements(after()?)?.into_iter().enumerate() {
+                match change {
+                    Change::Insert => self.rows.push((0, None, row)),
+                    Change::Delete => self.rows.push((3, None, row)),
+                    _ => self.rows.extend([(1, changed.get(i).copied(), row), (2, None, row)]),
+                }
+            }
+        } else {
+            match change {
+                Change::Insert => self.rows.push((0, None, after()?)),
+                Change::Delete => self.rows.push((3, None, before()?)),
+                _ => self.rows.extend([(1, None, before()?), (2, None, after()?)]),
+            }
+        }
+        for (kind, changed, at) in &self.rows {
+            let row = self.kinds.len();
+            parser.row(rows, &self.names, &self.forms.columns, row, [*changed, Some(*at)])?;
+            for ((origin, place), column) in self.origins.iter().zip(&self.places).zip(&mut *metadata) {
+                parser.origin(origin, *place, column, row)?;
+            }
+            self.kinds.push(*kind);
+        }
+        Ok(())
+    }
+}
+
+impl Parser<'_> {
+    /// Goes through a record and notes where its parts are. `note` is told where the value of each field is; `None`: it is null.
+    fn record(
+        &mut self,
+        options: &ChangeOptions,
+        note: &mut dyn FnMut(&[u8], Option<usize>),
+    ) -> Result<Record, String> {
+        let [before, after, change] = options.fields();
+        let mut record = Record::default();
+        let mut more = self.open(b'{', 1)?;
+        while more {
+            let name = self.name()?;
+            let known = [before, after, change, "payload", "database", "table", "schema"];
+            let first = self.peek();
+            let at = (first != Some(b'n')).then_some(self.at);
+            let name = self.text(&name);
+            let found = known.iter().position(|known| known.as_bytes() == name);
+            if !options.origins.is_empty() {
+                note(name, at);
+            }
+            match (found, first) {
+                (Some(2), Some(b'"')) => {
+                    let text = self.string()?;
+                    let text = String::from_utf8_lossy(self.text(&text));
+                    let known = Change::named(&options.dialect, &text);
+                    record.change = Some(known.ok_or_else(|| format!("unknown `{change}` value '{text}'"))?);
+                }
+                (Some(place @ (4 | 5)), Some(b'"')) => {
+                    let text = self.string()?;
+                    if let Dialect::Canal { database, table } = &options.dialect
+                        && let Some(pattern) = if place == 4 { database } else { table }
+                    {
+                        record.is_other_table |=
+                            !pattern.is_match(&String::from_utf8_lossy(self.text(&text)));
+                    }
+                }
+                _ => {
+                    match found {
+                        Some(0) => record.before = at,
+                        Some(1) => record.after = at,
+                        Some(3) => record.payload = at,
+                        _ => {}
+                    }
+                    self.skip(2)?;
+                    if found == Some(6) {
+                        record.schema = at.map(|at| (at, self.at));
+                    }
+                }
+            }
+            more = self.more(b'}')?;
+        }
+        Ok(record)
+    }
+
+    /// Where the elements of an array begin; of anything else, where it does.
+    fn elements(&mut self, at: usize) -> Result<Vec<usize>, String> {
+        self.at = at;
+        if self.peek() != Some(b'[') {
+            return Ok(vec![at]);
+        }
+        let mut elements = Vec::new();
+        let mut more = self.open(b'[', 2)?;
+        while more {
+            self.peek();
+            elements.push(self.at);
+            self.skip(3)?;
+            more = self.more(b']')?;
+        }
+        Ok(elements)
+    }
+
+    /// Appends a row of the objects that begin at these places: a field of the first counts before that of the next.
+    fn row(
+        &mut self,
+        columns: &mut [Column],
+        names: &[String],
+        forms: &[Option<Form>],
+        row: usize,
+        objects: [Option<usize>; 2],
+    ) -> Result<(), String> {
+        for at in objects.into_iter().flatten() {
+            self.at = at;
+            let mut more = self.open(b'{', 3)?;
+            while more {
+                let name = self.name()?;
+                let name = self.text(&name);
+                let found = names.iter().position(|column| column.as_bytes() == name);
+                match found.filter(|index| columns[*index].len() == row) {
+                    Some(index) => {
+                        let (column, name) = (&mut columns[index], &names[index]);
+                        match forms[index] {
+                            None => self.field(column, name, row, 4)?,
+                            Some(form) => self.formed_field(column, name, row, form)?,
+                        }
+                    }
+                    None => self.skip(4)?,
+                }
+                more = self.more(b'}')?;
+            }
+        }
+        for column in columns.iter_mut().filter(|column| column.len() == row) {
+            column.push_null();
+        }
+        Ok(())
+    }
+}
+
+impl Decoder for ChangeDecoder {
+    fn decode(
+        &mut self,
+        bytes: &[u8],
+        eof: bool,
+        stop_at: usize,
+        max_rows: usize,
+    ) -> Result<usize, RecordError> {
+        let mut at = 0;
+        while self.kinds.len() < max_rows && at < stop_at && at < bytes.len() {
+            let end = match memchr::memchr(b'\n', &bytes[at..]) {
+                Some(length) => at + length,
+                None if eof => bytes.len(),
+                None => break,
+            };
+            let (rows, line) = (self.kinds.len(), &bytes[at..end]);
+            if !line.trim_ascii().is_empty()
+                && let Err(reason) = self.record(line, at)
+            {
+                self.take_back(rows);
+                if !self.options.json.ignore_parse_errors {
+                    return Err(RecordError { offset: at, end, reason });
+                }
+                self.doubts.add(Doubt::Ignored, at, end, || reason + "; the record is left out");
+                self.skipped += 1;
+            }
+            at = (end + 1).min(bytes.len());
+        }
+        Ok(at)
+    }
+
+    fn rows(&self) -> usize {
+        self.kinds.len()
+    }
+
+    fn take_back(&mut self, rows: usize) {
+        self.kinds.truncate(rows);
+        self.columns.iter_mut().for_each(|column| column.truncate(rows));
+    }
+
+    fn num_bytes(&self) -> usize {
+        self.columns.iter().map(Column::num_bytes).sum()
+    }
+
+    fn finish(&mut self) -> OperatorResult<RecordBatch> {
+        let mut arrays: Vec<ArrayRef> = Vec::with_capacity(self.columns.len());
+        let names = self.names.iter().chain(self.origins.iter().map(|origin| &origin.field.name));
+        for (column, name) in self.columns.iter_mut().zip(names) {
+            let array = column.finish();
+            arrays.push(array.map_err(|e| OperatorError::fatal(format!("column `{name}`: {e}")))?);
+        }
+        let mut projected: Vec<ArrayRef> = self.projection.iter().map(|i| arrays[*i].clone()).collect();
+        let options = RecordBatchOptions::new().with_row_count(Some(self.kinds.len()));
+        projected.push(Arc::new(Int8Array::from(std::mem::take(&mut self.kinds))));
+        Ok(RecordBatch::try_new_with_options(self.schema.clone(), projected, &options)?)
+    }
+
+    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+        std::mem::take(&mut self.doubts.new)
+    }
+
+    fn take_skipped(&mut self) -> u64 {
+        std::mem::take(&mut self.skipped)
+    }
+}
+
+/// Encodes changes as Flink does: an update is a deletion and an insertion.
+pub(crate) struct ChangeEncoder {
+    options: ChangeOptions,
+    keys: Vec<Vec<u8>>,
+}
+
+impl ChangeEncoder {
+    pub(crate) fn new(options: ChangeOptions, columns: &[Field]) -> Self {
+        Self { options, keys: columns.iter().map(|column| key(&column.name)).collect() }
+    }
+}
+
+impl Encoder for ChangeEncoder {
+    fn encode_rows(
+        &mut self,
+        batch: &RecordBatch,
+        out: &mut Vec<u8>,
+        ends: &mut Vec<usize>,
+    ) -> OperatorResult<()> {
+        let kinds = batch.column_by_name(ROW_KIND_COLUMN).map(|kinds| kinds.as_primitive::<Int8Type>());
+        let columns = batch.columns().iter().take(self.keys.len());
+        let columns =
+            columns.map(|array| cells::Column::new(array.as_ref())).collect::<OperatorResult<Vec<_>>>()?;
+        for row in 0..batch.num_rows() {
+            let is_there = kinds.is_none_or(|kinds| matches!(kinds.value(row), 0 | 2));
+            let (before, after): (&str, &str) = match (&self.options.dialect, is_there) {
+                (Dialect::Debezium { .. }, true) => (r#"{"before":null,"after":"#, r#","op":"c"}"#),
+                (Dialect::Debezium { .. }, false) => (r#"{"before":"#, r#","after":null,"op":"d"}"#),
+                (Dialect::Ogg, true) => (r#"{"before":null,"after":"#, r#","op_type":"I"}"#),
+                (Dialect::Ogg, false) => (r#"{"before":"#, r#","after":null,"op_type":"D"}"#),
+                (Dialect::Canal { .. }, true) => (r#"{"data":["#, r#"],"type":"INSERT"}"#),
+                (Dialect::Canal { .. }, false) => (r#"{"data":["#, r#"],"type":"DELETE"}"#),
+                (Dialect::Maxwell, true) => (r#"{"data":"#, r#","type":"insert"}"#),
+                (Dialect::Maxwell, false) => (r#"{"data":"#, r#","type":"delete"}"#),
+            };
+            out.extend_from_slice(before.as_bytes());
+            write_object(&self.options.json, columns.iter().zip(&self.keys), row, out)?;
+            out.extend_from_slice(after.as_bytes());
+            ends.push(out.len());
+            out.push(b'\n');
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,169 @@
+//! Values as Kafka Connect writes them, of which a record's schema says what they are: decimals as bytes, times as numbers.
+
+use serde_json::Value;
+use streamkeeper_text::base64;
+
+use super::parser::Parser;
+use crate::codec::Doubt;
+use crate::column::Column;
+use crate::units::{push_decimal, push_integer};
+
+/// What a value is, where JSON alone does not say it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// Bytes in base64, with this scale.
+    Decimal(i64),
+    /// The same with a scale of its own: `{"scale": 2, "value": "AfA="}`.
+    OwnScale,
+    Days,
+    /// A time, in ticks of which a second has so many.
+    Ticks(i64),
+}
+
+impl Form {
+    /// By the name of a type in a schema.
+    fn named(field: &Value) -> Option<Self> {
+        Some(match field.get("name")?.as_str()? {
+            "org.apache.kafka.connect.data.Decimal" => {
+                let scale = field.pointer("/parameters/scale")?;
+                Self::Decimal(scale.as_i64().or_else(|| scale.as_str()?.parse().ok())?)
+            }
+            "io.debezium.data.VariableScaleDecimal" => Self::OwnScale,
+            "io.debezium.time.Date" | "org.apache.kafka.connect.data.Date" => Self::Days,
+            "io.debezium.time.Time"
+            | "io.debezium.time.Timestamp"
+            | "org.apache.kafka.connect.data.Time"
+            | "org.apache.kafka.connect.data.Timestamp" => Self::Ticks(1_000),
+            "io.debezium.time.MicroTime" | "io.debezium.time.MicroTimestamp" => Self::Ticks(1_000_000),
+            "io.debezium.time.NanoTime" | "io.debezium.time.NanoTimestamp" => Self::Ticks(1_000_000_000),
+            _ => return None,
+        })
+    }
+
+    /// Without a schema only a number of days is sure.
+    pub(super) fn of_column(column: &Column) -> Option<Self> {
+        matches!(column, Column::Date(_)).then_some(Self::Days)
+    }
+}
+
+/// The forms of a table's columns, by the schema of the records that were read last.
+#[derive(Debug, Default)]
+pub(super) struct Forms {
+    /// Its text: mostly the next record has the same one.
+    schema: Vec<u8>,
+    pub(super) columns: Vec<Option<Form>>,
+}
+
+impl Forms {
+    /// Of records without a schema.
+    pub(super) fn new(columns: Vec<Option<Form>>) -> Self {
+        Self { schema: Vec::new(), columns }
+    }
+
+    /// Takes the schema of a record, which stands around the row before and after the change.
+    pub(super) fn read(&mut self, schema: &[u8], names: &[String], columns: &[Column]) -> Result<(), String> {
+        if self.schema == schema {
+            return Ok(());
+        }
+        let parsed: Value =
+            serde_json::from_slice(schema).map_err(|e| format!("the record's `schema` is malformed: {e}"))?;
+        let fields =
+            |schema: &Value| schema.get("fields").and_then(Value::as_array).cloned().unwrap_or_default();
+        let is_named = |field: &Value, name: &str| field.get("field").and_then(Value::as_str) == Some(name);
+        let row =
+            fields(&parsed).into_iter().find(|field| is_named(field, "after") || is_named(field, "before"));
+        let row = row.as_ref().map(fields).unwrap_or_default();
+        let form = |(name, column): (&String, &Column)| {
+            let field = row.iter().find(|field| is_named(field, name));
+            field.and_then(Form::named).or_else(|| Form::of_column(column))
+        };
+        self.columns = names.iter().zip(columns).map(form).collect();
+        schema.clone_into(&mut self.schema);
+        Ok(())
+    }
+}
+
+impl Parser<'_> {
+    pub(super) fn integer(&mut self) -> Result<i64, String> {
+        let number = self.number()?;
+        let text = String::from_utf8_lossy(self.text(&number)).into_owned();
+        text.parse().map_err(|_| format!("{text} is no whole number in range"))
+    }
+
+    /// As [`Parser::field`], of a value that may be of this form.
+    pub(super) fn formed_field(
+        &mut self,
+        column: &mut Column,
+        name: &str,
+        row: usize,
+        form: Form,
+    ) -> Result<(), String> {
+        let start = self.at;
+        let error = match self.formed(column, form) {
+            Ok(true) => return Ok(()),
+            Ok(false) => return self.field(column, name, row, 4),
+            Err(error) => error,
+        };
+        if !self.options.ignore_parse_errors {
+            return Err(format!("column `{name}`: {error}"));
+        }
+        self.at = start;
+        self.skip(4)?;
+        self.doubt(Doubt::Ignored, || format!("column `{name}`: {error}; it becomes NULL"));
+        *self.skipped += 1;
+        column.truncate(row);
+        column.push_null();
+        Ok(())
+    }
+
+    /// Appends a value of this form. False: it or its column is not of such a kind, and it was not read.
+    fn formed(&mut self, column: &mut Column, form: Form) -> Result<bool, String> {
+        let is_number = matches!(column, Column::Decimal { .. } | Column::Float(_) | Column::Double(_));
+        let is_time = matches!(column, Column::Time(_) | Column::Timestamp { .. });
+        match (form, self.peek()) {
+            (Form::Decimal(scale), Some(b'"')) if is_number => self.decimal(column, scale)?,
+            (Form::OwnScale, Some(b'{')) if is_number => {
+                let (mut scale, mut value) = (None, None);
+                let mut more = self.open(b'{', 4)?;
+                while more {
+                    let name = self.name()?;
+                    let name = self.text(&name).to_vec();
+                    self.peek();
+                    match name.as_slice() {
+                        b"scale" => scale = Some(self.integer()?),
+                        _ => {
+                            value = if name == b"value" { Some(self.at) } else { value };
+                            self.skip(5)?;
+                        }
+                    }
+                    more = self.more(b'}')?;
+                }
+                let (Some(scale), Some(value)) = (scale, value) else {
+                    return Err("a decimal lacks its `scale` or its `value`".into());
+                };
+                let end = std::mem::replace(&mut self.at, value);
+                self.decimal(column, scale)?;
+                self.at = end;
+            }
+            (Form::Days, Some(b'-' | b'0'..=b'9')) if matches!(column, Column::Date(_)) => {
+                let days = self.integer()?;
+                push_integer(column, days, None)?;
+            }
+            (Form::Ticks(ticks), Some(b'-' | b'0'..=b'9')) if is_time => {
+                let value = self.integer()?;
+                push_integer(column, value, Some(ticks))?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn decimal(&mut self, column: &mut Column, scale: i64) -> Result<(), String> {
+        let text = self.string()?;
+        let mut bytes = Vec::new();
+        if !base64::decode(self.text(&text), &mut bytes) {
+            return Err("a decimal is no base64".into());
+        }
+        push_decimal(column, &bytes, scale)
+    }
+}

@@ -1,0 +1,175 @@
+//! `json`: Flink's format. A line holds an object, which is a row, or several, also as an array.
+//!
+//! Unknown fields are skipped, missing ones are NULL, the last of several of one name counts. An empty line holds no
+//! row.
+mod advice;
+mod changes;
+mod connect;
+mod decode;
+mod encode;
+mod layout;
+mod origin;
+mod parser;
+mod shape;
+
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::text::time::TimestampFormat;
+
+use crate::declared::{Declared, choice, flag, text};
+use crate::options::Options;
+pub(crate) use changes::{
+    CANAL_OPTIONS, ChangeDecoder, ChangeEncoder, ChangeOptions, DEBEZIUM_OPTIONS, NAMES as CHANGE_LOGS,
+};
+pub(crate) use decode::JsonDecoder;
+pub(crate) use encode::write_array;
+pub use encode::{JsonEncoder, write_string};
+pub use origin::metadata_type;
+pub(crate) use shape::Shape;
+
+/// What to do with a map entry whose key is NULL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum MapNullKey {
+    Fail,
+    Drop,
+    Literal(String),
+}
+
+pub const OPTIONS: &[Declared] = &[
+    flag("fail-on-missing-field", "false", "otherwise a missing field is NULL"),
+    flag("ignore-parse-errors", "false", ""),
+    choice(
+        "timestamp-format.standard",
+        &["SQL", "ISO-8601", "ANY"],
+        "with a blank or a `T` between date and time. `ANY`, an addition to Flink, reads both, also with an offset as `+01:00`",
+    ),
+    flag(
+        "multi-line",
+        "false",
+        "a record may stand on several lines. For `filesystem` only; an addition to Flink",
+    ),
+    choice("map-null-key.mode", &["FAIL", "DROP", "LITERAL"], "what to write for a NULL key of a map"),
+    text("map-null-key.literal", "`null`", "what `LITERAL` writes"),
+    flag("encode.decimal-as-plain-number", "false", ""),
+    flag("encode.ignore-null-fields", "false", ""),
+];
+
+/// Flink's `json.*` options.
+#[derive(Debug, Clone)]
+pub struct JsonOptions {
+    pub(crate) fail_on_missing_field: bool,
+    pub ignore_parse_errors: bool,
+    pub timestamps: TimestampFormat,
+    /// Times are read in whatever form they have.
+    pub(crate) any_time: bool,
+    /// A line end is a blank as others.
+    pub multi_line: bool,
+    pub(crate) map_null_key: MapNullKey,
+    pub(crate) plain_decimals: bool,
+    /// Doubles are written for people.
+    pub(crate) plain_doubles: bool,
+    pub(crate) ignore_null_fields: bool,
+    /// The types were inferred: a value that they would change is malformed.
+    pub(crate) exact: bool,
+    /// But a time may have more digits than its column.
+    pub cuts_times: bool,
+    /// Times with a T are read whatever `timestamps` says: so Debezium writes those with a time zone.
+    pub(crate) either_time: bool,
+    /// How the names of its options begin, for advice.
+    pub name: String,
+}
+
+impl Default for JsonOptions {
+    fn default() -> Self {
+        Self {
+            fail_on_missing_field: false,
+            ignore_parse_errors: false,
+            timestamps: TimestampFormat::Sql,
+            any_time: false,
+            multi_line: false,
+            map_null_key: MapNullKey::Fail,
+            plain_decimals: false,
+            plain_doubles: false,
+            ignore_null_fields: false,
+            exact: false,
+            cuts_times: false,
+            either_time: false,
+            name: "json".into(),
+        }
+    }
+}
+
+impl JsonOptions {
+    /// Those of a format that has them all, by the names that begin with its own.
+    pub fn from_options(options: &Options<'_>, format: &str) -> Result<Self, ConnectorError> {
+        let name = |option: &str| format!("{format}.{option}");
+        let fail_on_missing_field = options.bool(&name("fail-on-missing-field"), false)?;
+        let ignore_parse_errors = options.bool(&name("ignore-parse-errors"), false)?;
+        if fail_on_missing_field && ignore_parse_errors {
+            return Err(ConnectorError::invalid(
+                "json.fail-on-missing-field and json.ignore-parse-errors shouldn't both be true: set one of them to \
+                 false",
+            ));
+        }
+        let (timestamps, any_time) = match options.get(&name("timestamp-format.standard")).unwrap_or("SQL") {
+            "SQL" => (TimestampFormat::Sql, false),
+            "ISO-8601" => (TimestampFormat::Iso8601, false),
+            "ANY" => (TimestampFormat::Iso8601, true),
+            other => {
+                return Err(options.invalid(
+                    &name("timestamp-format.standard"),
+                    other,
+                    "one of SQL, ISO-8601, ANY",
+                ));
+            }
+        };
+        let literal = options.get(&name("map-null-key.literal")).unwrap_or("null");
+        let map_null_key = match options.get(&name("map-null-key.mode")).unwrap_or("FAIL") {
+            mode if mode.eq_ignore_ascii_case("fail") => MapNullKey::Fail,
+            mode if mode.eq_ignore_ascii_case("drop") => MapNullKey::Drop,
+            mode if mode.eq_ignore_ascii_case("literal") => MapNullKey::Literal(literal.to_owned()),
+            other => {
+                return Err(options.invalid(&name("map-null-key.mode"), other, "one of FAIL, DROP, LITERAL"));
+            }
+        };
+        Ok(Self {
+            fail_on_missing_field,
+            ignore_parse_errors,
+            timestamps,
+            any_time,
+            multi_line: options.is_of("filesystem") && options.bool(&name("multi-line"), false)?,
+            map_null_key,
+            plain_decimals: options.bool(&name("encode.decimal-as-plain-number"), false)?,
+            plain_doubles: false,
+            ignore_null_fields: options.bool(&name("encode.ignore-null-fields"), false)?,
+            exact: false,
+            cuts_times: false,
+            either_time: false,
+            name: format!("{}{format}", options.prefix()),
+        })
+    }
+}
+
+/// Refuses columns that JSON has no form for: maps with keys that are not strings.
+pub fn check(columns: &[Field]) -> Result<(), ConnectorError> {
+    columns.iter().try_for_each(|column| check_type(&column.name, &column.data_type))
+}
+
+fn check_type(column: &str, data_type: &DataType) -> Result<(), ConnectorError> {
+    match &data_type.kind {
+        TypeKind::Map(key, _) | TypeKind::Multiset(key)
+            if !matches!(key.kind, TypeKind::Char(_) | TypeKind::Varchar(_)) =>
+        {
+            Err(ConnectorError::invalid(format!(
+                "column `{column}`: JSON format doesn't support non-string as key type of map. The type is: {data_type}"
+            )))
+        }
+        TypeKind::Map(_, value) => check_type(column, value),
+        TypeKind::Array(item) => check_type(column, item),
+        TypeKind::Row(fields) => fields.iter().try_for_each(|f| check_type(column, &f.data_type)),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

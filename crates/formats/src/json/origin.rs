@@ -1,0 +1,203 @@
+//! What a change log says of a record beside its row: the metadata of Flink's formats.
+
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::text::time::{TimestampFormat, parse_timestamp, to_epoch};
+
+use super::changes::Dialect;
+use super::parser::Parser;
+use crate::column::Column;
+use crate::units::push_integer;
+
+/// Where a value of metadata is in a record.
+#[derive(Debug, Clone, Copy)]
+enum Place {
+    /// A field of the record.
+    Field(&'static str),
+    /// A field of its object `source`.
+    Source(&'static str),
+    /// A field beside the payload.
+    Envelope(&'static str),
+}
+
+/// A column of metadata.
+#[derive(Debug, Clone)]
+pub(super) struct Origin {
+    place: Place,
+    /// Of a time: how many a second has of what the number counts.
+    ticks: Option<i64>,
+    pub(super) field: Field,
+}
+
+/// The type of the metadata of this key, whichever format has it.
+pub fn metadata_type(key: &str) -> Option<DataType> {
+    let map_to = |kind| TypeKind::Map(Box::new(DataType::string()), Box::new(DataType::from(kind)));
+    Some(match key {
+        "ingestion-timestamp" | "source.timestamp" | "event-timestamp" => TypeKind::TimestampLtz(3).into(),
+        "schema" | "source.database" | "source.schema" | "source.table" | "database" | "table" => {
+            DataType::string()
+        }
+        "source.properties" => map_to(DataType::string().kind).into(),
+        "sql-type" => map_to(TypeKind::Int).into(),
+        "pk-names" | "primary-key-columns" | "primary-keys" => {
+            TypeKind::Array(Box::new(DataType::string())).into()
+        }
+        _ => return None,
+    })
+}
+
+/// The keys that a format has, for messages.
+pub(super) fn keys(dialect: &Dialect) -> &'static str {
+    match dialect {
+        Dialect::Debezium { .. } => {
+            "'schema', 'ingestion-timestamp', 'source.timestamp', 'source.database', 'source.schema', 'source.table' and 'source.properties'"
+        }
+        Dialect::Canal { .. } => {
+            "'database', 'table', 'sql-type', 'pk-names', 'ingestion-timestamp' and 'event-timestamp'"
+        }
+        Dialect::Maxwell => "'database', 'table', 'primary-key-columns' and 'ingestion-timestamp'",
+        Dialect::Ogg => "'table', 'primary-keys', 'ingestion-timestamp' and 'event-timestamp'",
+    }
+}
+
+impl Origin {
+    /// The metadata `key`, as the column `name`; `None`: the format does not have it.
+    pub(super) fn new(dialect: &Dialect, key: &str, name: &str) -> Option<Self> {
+        let (place, ticks) = match (dialect, key) {
+            (Dialect::Debezium { .. }, "schema") => (Place::Envelope("schema"), None),
+            (Dialect::Debezium { .. }, "ingestion-timestamp") => (Place::Field("ts_ms"), Some(1_000)),
+            (Dialect::Debezium { .. }, "source.timestamp") => (Place::Source("ts_ms"), Some(1_000)),
+            (Dialect::Debezium { .. }, "source.database") => (Place::Source("db"), None),
+            (Dialect::Debezium { .. }, "source.schema") => (Place::Source("schema"), None),
+            (Dialect::Debezium { .. }, "source.table") => (Place::Source("table"), None),
+            (Dialect::Debezium { .. }, "source.properties") => (Place::Field("source"), None),
+            (Dialect::Canal { .. } | Dialect::Maxwell, "database") => (Place::Field("database"), None),
+            (Dialect::Canal { .. } | Dialect::Maxwell | Dialect::Ogg, "table") => {
+                (Place::Field("table"), None)
+            }
+            (Dialect::Canal { .. }, "sql-type") => (Place::Field("sqlType"), None),
+            (Dialect::Canal { .. }, "pk-names") => (Place::Field("pkNames"), None),
+            (Dialect::Canal { .. }, "ingestion-timestamp") => (Place::Field("ts"), Some(1_000)),
+            (Dialect::Canal { .. }, "event-timestamp") => (Place::Field("es"), Some(1_000)),
+            (Dialect::Maxwell, "primary-key-columns") => (Place::Field("primary_key_columns"), None),
+            // Maxwell counts seconds.
+            (Dialect::Maxwell, "ingestion-timestamp") => (Place::Field("ts"), Some(1)),
+            (Dialect::Ogg, "primary-keys") => (Place::Field("primary_keys"), None),
+            // These are texts.
+            (Dialect::Ogg, "ingestion-timestamp") => (Place::Field("current_ts"), None),
+            (Dialect::Ogg, "event-timestamp") => (Place::Field("op_ts"), None),
+            _ => return None,
+        };
+        Some(Self { place, ticks, field: Field::new(name, metadata_type(key)?) })
+    }
+
+    /// Whether it is in the field of this name, beside the payload or in it.
+    pub(super) fn is_in(&self, name: &[u8], in_envelope: bool) -> bool {
+        let (field, of_envelope) = match self.place {
+            Place::Field(field) => (field, false),
+            Place::Source(_) => ("source", false),
+            Place::Envelope(field) => (field, true),
+        };
+        of_envelope == in_envelope && field.as_bytes() == name
+    }
+}
+
+impl Parser<'_> {
+    /// Appends a row's metadata, which begins at `at`, if it is there.
+    pub(super) fn origin(
+        &mut self,
+        origin: &Origin,
+        at: Option<usize>,
+        column: &mut Column,
+        row: usize,
+    ) -> Result<(), String> {
+        let Some(at) = at else {
+            column.push_null();
+            return Ok(());
+        };
+        self.at = at;
+        if let Place::Source(wanted) = origin.place {
+            let mut more = self.open(b'{', 2)?;
+            let mut found = None;
+            while more {
+                let name = self.name()?;
+                if wanted.as_bytes() == self.text(&name) {
+                    self.peek();
+                    found = Some(self.at);
+                }
+                self.skip(3)?;
+                more = self.more(b'}')?;
+            }
+            let Some(found) = found else {
+                column.push_null();
+                return Ok(());
+            };
+            self.at = found;
+        }
+        match (origin.ticks, self.peek()) {
+            (Some(ticks), Some(b'-' | b'0'..=b'9')) => {
+                let value = self.integer()?;
+                push_integer(column, value, Some(ticks))
+            }
+            (None, Some(b'"')) if matches!(column, Column::Timestamp { .. }) => {
+                let start = self.at;
+                if self.time_without_zone(column)? {
+                    return Ok(());
+                }
+                self.at = start;
+                self.field(column, &origin.field.name, row, 3)
+            }
+            _ => self.field(column, &origin.field.name, row, 3),
+        }
+    }
+
+    /// Appends a time as GoldenGate writes it, which Flink takes for UTC. False: it is none.
+    fn time_without_zone(&mut self, column: &mut Column) -> Result<bool, String> {
+        let Column::Timestamp { values, per_second, .. } = column else { return Ok(false) };
+        let text = self.string()?;
+        let text = self.text(&text);
+        let is_iso = text.get(10) == Some(&b'T');
+        let format = if is_iso { TimestampFormat::Iso8601 } else { TimestampFormat::Sql };
+        let time =
+            parse_timestamp(text, format, false).and_then(|(days, nanos)| to_epoch(days, nanos, *per_second));
+        values.values.extend(time);
+        Ok(time.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use streamkeeper_types::schema::{Field, TypeKind};
+
+    use super::super::{ChangeDecoder, ChangeOptions};
+    use crate::codec::Decoder;
+    use crate::options::Options;
+    use crate::print::print_batch;
+
+    #[test]
+    fn goldengate_tells_where_a_row_comes_from() {
+        let given = BTreeMap::new();
+        let mut options =
+            ChangeOptions::from_options("ogg-json", &Options::new("t", "kafka", &given)).unwrap();
+        for key in ["table", "primary-keys", "ingestion-timestamp", "event-timestamp"] {
+            options.add_metadata(key, key).unwrap();
+        }
+        assert!(options.add_metadata("database", "d").unwrap_err().contains("'primary-keys'"));
+        let columns = [Field::new("id", TypeKind::Int.into())];
+        let mut decoder = ChangeDecoder::new(options, &columns, &[0, 1, 2, 3, 4]);
+        let text = r#"{"after":{"id":1},"op_type":"I","table":"S.T","primary_keys":["id"],"op_ts":"2020-05-13 15:40:06.000000","current_ts":"2020-05-13T15:40:07.766000"}
+{"after":{"id":2},"op_type":"I"}
+"#;
+        decoder.decode(text.as_bytes(), true, usize::MAX, 9).unwrap();
+        let mut out = Vec::new();
+        print_batch(&decoder.finish().unwrap(), 5, b"", &mut out).unwrap();
+        assert_eq!(
+            String::from_utf8(out).unwrap(),
+            "+I[1, S.T, [id], 2020-05-13T15:40:07.766Z, 2020-05-13T15:40:06Z]\n+I[2, null, null, null, null]\n"
+        );
+        let wrong = r#"{"after":{"id":1},"op_type":"I","op_ts":"noon"}"#;
+        let error = decoder.decode(wrong.as_bytes(), true, usize::MAX, 9).unwrap_err();
+        assert!(error.reason.contains("column `event-timestamp`"), "{}", error.reason);
+    }
+}

@@ -1,0 +1,379 @@
+//! The tokens of JSON: where strings, numbers and whole values end, and what strings mean. As Flink's reader does, it takes
+//! control characters in strings as they are.
+
+use streamkeeper_types::text::number::{parse_f64, write_f64};
+
+use super::JsonOptions;
+use crate::codec::{Doubt, Doubts};
+
+/// How deep objects and arrays may be nested, the record itself included: as deep as in Flink.
+const MAX_DEPTH: usize = 1000;
+
+/// Goes through a line once.
+pub(super) struct Parser<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) at: usize,
+    pub(super) options: &'a JsonOptions,
+    /// The value of a string with escapes.
+    pub(super) scratch: &'a mut Vec<u8>,
+    /// Fields that were set to NULL because they were malformed.
+    pub(super) skipped: &'a mut u64,
+    /// An error is due to the end of the bytes: with more of them there may be none.
+    pub(super) cut: bool,
+    pub(super) doubts: &'a mut Doubts,
+    /// Where the line begins in the bytes that are decoded, which doubts are told by.
+    pub(super) line: usize,
+}
+
+/// A string without its quotes: a part of the line, or in the scratch buffer.
+pub(super) enum Text {
+    Plain(usize, usize),
+    Unescaped,
+}
+
+impl Parser<'_> {
+    #[cold]
+    pub(super) fn doubt(&mut self, doubt: Doubt, reason: impl FnOnce() -> String) {
+        let at = self.line + self.at.min(self.bytes.len());
+        self.doubts.add(doubt, at, at, reason);
+    }
+
+    /// The next byte that is not white space.
+    #[inline]
+    pub(super) fn peek(&mut self) -> Option<u8> {
+        while let Some(byte) = self.bytes.get(self.at) {
+            if !matches!(byte, b' ' | b'\t' | b'\r' | b'\n') {
+                return Some(*byte);
+            }
+            self.at += 1;
+        }
+        None
+    }
+
+    #[inline]
+    pub(super) fn expect(&mut self, byte: u8) -> Result<(), String> {
+        match self.peek() {
+            Some(found) if found == byte => {
+                self.at += 1;
+                Ok(())
+            }
+            found => Err(self.unexpected(found, &format!("'{}'", char::from(byte)))),
+        }
+    }
+
+    /// What is wrong with the byte at hand, and the cause if it is a usual one.
+    #[cold]
+    pub(super) fn unexpected(&mut self, found: Option<u8>, expected: &str) -> String {
+        let Some(byte) = found else {
+            return self.ends("the record");
+        };
+        let rest = &self.bytes[self.at..];
+        let behind_comma =
+            matches!(byte, b'}' | b']') && self.bytes[..self.at].trim_ascii_end().ends_with(b",");
+        let cause = match byte {
+            _ if behind_comma => "; JSON has no comma behind the last value",
+            b'\'' => "; JSON has double quotes around names and texts",
+            b'/' | b'#' => "; JSON has no comments",
+            b'N' if rest.starts_with(b"NaN") => "; JSON has no NaN but as a text, \"NaN\"",
+            b'I' | b'-' if rest.strip_prefix(b"-").unwrap_or(rest).starts_with(b"I") => {
+                "; JSON has no Infinity but as a text, \"Infinity\""
+            }
+            b'T' | b'F' | b'N' => "; JSON writes true, false and null in small letters",
+            _ if expected == NAME && byte.is_ascii_alphabetic() => "; JSON has double quotes around names",
+            _ => "",
+        };
+        let found = String::from_utf8_lossy(&rest[..rest.len().min(4)]).chars().next().unwrap_or_default();
+        let found = if found.is_control() { found.escape_unicode().to_string() } else { found.to_string() };
+        format!("character {}: expected {expected}, not '{found}'{cause}", self.at + 1)
+    }
+
+    /// The line ends within something.
+    #[cold]
+    pub(super) fn ends(&mut self, within: &str) -> String {
+        self.cut = true;
+        format!("the line ends within {within}")
+    }
+
+    /// After a value: true when another follows, false at the closing `end`.
+    #[inline]
+    pub(super) fn more(&mut self, end: u8) -> Result<bool, String> {
+        match self.peek() {
+            Some(b',') => {
+                self.at += 1;
+                Ok(true)
+            }
+            Some(found) if found == end => {
+                self.at += 1;
+                Ok(false)
+            }
+            found => Err(self.unexpected(found, &format!("',' or '{}'", char::from(end)))),
+        }
+    }
+
+    /// The name of an object's next field, and the colon behind it.
+    #[inline]
+    pub(super) fn name(&mut self) -> Result<Text, String> {
+        match self.peek() {
+            Some(b'"') => {}
+            found => return Err(self.unexpected(found, NAME)),
+        }
+        let name = self.string()?;
+        self.expect(b':')?;
+        Ok(name)
+    }
+
+    pub(super) fn text<'b>(&'b self, text: &'b Text) -> &'b [u8] {
+        match text {
+            Text::Plain(from, to) => &self.bytes[*from..*to],
+            Text::Unescaped => self.scratch,
+        }
+    }
+
+    pub(super) fn literal(&mut self, word: &[u8]) -> Result<Text, String> {
+        let start = self.at;
+        let rest = &self.bytes[start..];
+        if rest.starts_with(word) {
+            self.at += word.len();
+            return Ok(Text::Plain(start, self.at));
+        }
+        if word.starts_with(rest) {
+            return Err(self.ends("a value"));
+        }
+        Err(self.unexpected(rest.first().copied(), "a value"))
+    }
+
+    fn digits(&mut self) -> bool {
+        let start = self.at;
+        while self.bytes.get(self.at).is_some_and(u8::is_ascii_digit) {
+            self.at += 1;
+        }
+        self.at > start
+    }
+
+    pub(super) fn number(&mut self) -> Result<Text, String> {
+        let start = self.at;
+        self.at += usize::from(self.bytes.get(start) == Some(&b'-'));
+        let first = self.at;
+        let mut well = self.digits();
+        if well && self.bytes[first] == b'0' && self.at > first + 1 {
+            return Err(format!("character {}: a number of JSON does not begin with 0", first + 1));
+        }
+        if well && self.bytes.get(self.at) == Some(&b'.') {
+            self.at += 1;
+            well = self.digits();
+        }
+        if well && matches!(self.bytes.get(self.at), Some(b'e' | b'E')) {
+            self.at += 1;
+            self.at += usize::from(matches!(self.bytes.get(self.at), Some(b'+' | b'-')));
+            well = self.digits();
+        }
+        if well {
+            return Ok(Text::Plain(start, self.at));
+        }
+        let found = self.bytes.get(self.at).copied();
+        if found.is_some() && self.at == first {
+            self.at = start;
+        }
+        Err(self.unexpected(found, "a digit"))
+    }
+
+    #[inline]
+    pub(super) fn string(&mut self) -> Result<Text, String> {
+        self.expect(b'"')?;
+        let start = self.at;
+        match special(&self.bytes[start..]) {
+            Some(end) if self.bytes[start + end] == b'"' => {
+                self.at = start + end + 1;
+                Ok(Text::Plain(start, start + end))
+            }
+            _ => self.string_with_escapes(),
+        }
+    }
+
+    fn string_with_escapes(&mut self) -> Result<Text, String> {
+        self.scratch.clear();
+        loop {
+            let rest = &self.bytes[self.at..];
+            let Some(special) = memchr::memchr2(b'"', b'\\', rest) else {
+                return Err(self.ends("a text"));
+            };
+            self.scratch.extend_from_slice(&rest[..special]);
+            self.at += special + 1;
+            if rest[special] == b'"' {
+                return Ok(Text::Unescaped);
+            }
+            self.escape()?;
+        }
+    }
+
+    fn escape(&mut self) -> Result<(), String> {
+        let Some(byte) = self.bytes.get(self.at).copied() else {
+            return Err(self.ends("a text"));
+        };
+        let plain = match byte {
+            b'"' | b'\\' | b'/' => byte,
+            b'b' => 8,
+            b'f' => 12,
+            b'n' => b'\n',
+            b'r' => b'\r',
+            b't' => b'\t',
+            b'u' => {
+                self.at += 1;
+                return self.unicode();
+            }
+            _ => {
+                let expected = "one of \" \\ / b f n r t u behind a backslash";
+                return Err(self.unexpected(Some(byte), expected));
+            }
+        };
+        self.at += 1;
+        self.scratch.push(plain);
+        Ok(())
+    }
+
+    fn unicode(&mut self) -> Result<(), String> {
+        let high = self.hex4()?;
+        let mut code = high;
+        if (0xD800..0xDC00).contains(&high) && self.bytes[self.at..].starts_with(b"\\u") {
+            let before = self.at;
+            self.at += 2;
+            let low = self.hex4()?;
+            if (0xDC00..0xE000).contains(&low) {
+                code = 0x10000 + ((high - 0xD800) << 10) + (low - 0xDC00);
+            } else {
+                // A half that stands alone: what follows it is read on its own.
+                self.at = before;
+            }
+        }
+        let c = char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER);
+        self.scratch.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
+        Ok(())
+    }
+
+    fn hex4(&mut self) -> Result<u32, String> {
+        let Some(digits) = self.bytes.get(self.at..self.at + 4) else {
+            return Err(self.ends("a text"));
+        };
+        let digit = |code: u32, byte: &u8| Some(code * 16 + char::from(*byte).to_digit(16)?);
+        let code = digits.iter().try_fold(0, digit);
+        let Some(code) = code else {
+            return Err(format!("character {}: \\u is followed by four hexadecimal digits", self.at + 1));
+        };
+        self.at += 4;
+        Ok(code)
+    }
+
+    /// Begins a value at the depth that `open`, the byte at hand, leads to. False: it is empty, and ended.
+    #[inline]
+    pub(super) fn open(&mut self, open: u8, depth: usize) -> Result<bool, String> {
+        if depth > MAX_DEPTH {
+            return Err(format!("objects and arrays are nested deeper than {MAX_DEPTH}"));
+        }
+        self.expect(open)?;
+        let is_empty = self.peek() == Some(close(open));
+        self.at += usize::from(is_empty);
+        Ok(!is_empty)
+    }
+
+    /// Goes past a value, which is to be at `depth` if it is an object or array.
+    pub(super) fn skip(&mut self, depth: usize) -> Result<(), String> {
+        match self.peek() {
+            Some(b'"') => self.string().map(drop),
+            Some(b't') => self.literal(b"true").map(drop),
+            Some(b'f') => self.literal(b"false").map(drop),
+            Some(b'n') => self.literal(b"null").map(drop),
+            Some(b'-' | b'0'..=b'9') => self.number().map(drop),
+            Some(open @ (b'{' | b'[')) => {
+                let mut more = self.open(open, depth)?;
+                while more {
+                    if open == b'{' {
+                        self.name()?;
+                    }
+                    self.skip(depth + 1)?;
+                    more = self.more(close(open))?;
+                }
+                Ok(())
+            }
+            found => Err(self.unexpected(found, "a value")),
+        }
+    }
+
+    /// Goes past what is left of the line's last record if it is sure that its end is there: a bracket that is no part of a text
+    /// and closes no other object. Much faster than [`Self::skip`], which is for all other records.
+    pub(super) fn skip_flat(&mut self) -> bool {
+        let rest = self.bytes[self.at..].trim_ascii_end();
+        let Some((b'}', fields)) = rest.split_last() else { return false };
+        let is_flat = fields.trim_ascii_start().starts_with(b"\"")
+            && memchr::memchr2(b'{', b'\\', fields).is_none()
+            && memchr::memchr_iter(b'"', fields).count().is_multiple_of(2);
+        if is_flat {
+            self.at += rest.len();
+        }
+        is_flat
+    }
+
+    /// Appends a value as text without white space, numbers with a point as Java prints them.
+    pub(super) fn compact(&mut self, out: &mut Vec<u8>, depth: usize) -> Result<(), String> {
+        match self.peek() {
+            Some(open @ (b'{' | b'[')) => {
+                let mut more = self.open(open, depth)?;
+                out.push(open);
+                while more {
+                    if open == b'{' {
+                        let name = self.name()?;
+                        super::encode::write_string(self.text(&name), out);
+                        out.push(b':');
+                    }
+                    self.compact(out, depth + 1)?;
+                    more = self.more(close(open))?;
+                    if more {
+                        out.push(b',');
+                    }
+                }
+                out.push(close(open));
+            }
+            Some(b'"') => {
+                let text = self.string()?;
+                super::encode::write_string(self.text(&text), out);
+            }
+            Some(b'-' | b'0'..=b'9') => {
+                let number = self.number()?;
+                let number = self.text(&number);
+                match parse_f64(number).filter(|_| number.iter().any(|b| b"eE.".contains(b))) {
+                    Some(value) => write_f64(value, out),
+                    None => out.extend_from_slice(number),
+                }
+            }
+            _ => {
+                let start = self.at;
+                self.skip(depth)?;
+                out.extend_from_slice(&self.bytes[start..self.at]);
+            }
+        }
+        Ok(())
+    }
+}
+
+const NAME: &str = "a name in double quotes";
+
+/// Where the first quote or backslash is. Most texts are so short that a search made for long ones takes more time to begin than to find it.
+#[inline]
+pub(super) fn special(bytes: &[u8]) -> Option<usize> {
+    const ONES: u64 = u64::MAX / 255;
+    // The first byte that is 0 has its highest bit set in the result, and none before it has.
+    let zeros = |word: u64| word.wrapping_sub(ONES) & !word & (ONES << 7);
+    let mut searched = 0;
+    for word in bytes.chunks_exact(8).take(4) {
+        let word = u64::from_le_bytes(word.try_into().ok()?);
+        let found = zeros(word ^ (ONES * u64::from(b'"'))) | zeros(word ^ (ONES * u64::from(b'\\')));
+        if found != 0 {
+            return Some(searched + found.trailing_zeros() as usize / 8);
+        }
+        searched += 8;
+    }
+    memchr::memchr2(b'"', b'\\', &bytes[searched..]).map(|at| searched + at)
+}
+
+fn close(open: u8) -> u8 {
+    if open == b'{' { b'}' } else { b']' }
+}

@@ -1,0 +1,183 @@
+//! What JSON records without a table have in common: a type for each field, nested ones as rows and arrays.
+
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::text::time::TimestampFormat;
+
+use super::decode::{End, Found, Place as At};
+use super::parser::Parser;
+use super::{JsonOptions, advice};
+use crate::codec::Doubts;
+use crate::value_types::{Place, Seen, Times};
+
+/// An object with more names than this has data for names: its text is kept.
+const MAX_FIELDS: usize = 1_000;
+/// What is nested deeper is kept as text.
+const MAX_ROWS: usize = 16;
+
+/// What the values at one place have in common.
+#[derive(Debug, Default)]
+pub(crate) struct Shape {
+    scalars: Seen,
+    /// Which kinds of values there were.
+    text: bool,
+    number: bool,
+    boolean: bool,
+    object: bool,
+    array: bool,
+    /// Of objects, in the order in which they were first seen.
+    fields: Vec<(String, Shape)>,
+    /// Of the elements of arrays.
+    item: Option<Box<Shape>>,
+}
+
+impl Shape {
+    /// Takes in the records of a line, which the decoder finds in it as well.
+    pub(crate) fn add_line(&mut self, line: &[u8]) -> Result<(), String> {
+        self.add(line, End::Line)
+    }
+
+    /// The same for a text whose records stand on any number of lines; `is_whole`: it is not cut off.
+    pub(crate) fn add_text(&mut self, text: &[u8], is_whole: bool) -> Result<(), String> {
+        self.add(text, if is_whole { End::File } else { End::Open })
+    }
+
+    fn add(&mut self, line: &[u8], end: End) -> Result<(), String> {
+        let (options, mut scratch, mut skipped) = (JsonOptions::default(), Vec::new(), 0);
+        // Doubts are for who reads the records.
+        let mut doubts = Doubts::default();
+        let mut parser = Parser {
+            bytes: line,
+            at: 0,
+            options: &options,
+            scratch: &mut scratch,
+            skipped: &mut skipped,
+            cut: false,
+            doubts: &mut doubts,
+            line: 0,
+        };
+        let mut place = At::Start;
+        loop {
+            let read = match parser.find_record(&mut place, end, true) {
+                Ok(Found::Row) => self.value(&mut parser, 1),
+                Ok(_) => return Ok(()),
+                Err(reason) => Err(reason),
+            };
+            match read {
+                Err(_) if end == End::Open && parser.cut => return Ok(()),
+                Err(reason) if end == End::Line => return Err(reason + advice::lines(line, parser.cut)),
+                read => read?,
+            }
+            if place == At::Start {
+                place = At::Within;
+            }
+        }
+    }
+
+    fn value(&mut self, parser: &mut Parser<'_>, depth: usize) -> Result<(), String> {
+        match parser.peek() {
+            Some(b'n') => parser.literal(b"null").map(drop),
+            Some(b'"') => {
+                self.text = true;
+                let text = parser.string()?;
+                self.scalars.add(parser.text(&text), Place::JsonString);
+                Ok(())
+            }
+            Some(b'-' | b'0'..=b'9') => {
+                self.number = true;
+                let number = parser.number()?;
+                self.scalars.add(parser.text(&number), Place::JsonNumber);
+                Ok(())
+            }
+            Some(b't') => {
+                self.boolean = true;
+                parser.literal(b"true").map(drop)
+            }
+            Some(b'f') => {
+                self.boolean = true;
+                parser.literal(b"false").map(drop)
+            }
+            Some(open @ (b'{' | b'[')) => {
+                self.object |= open == b'{';
+                self.array |= open == b'[';
+                let mut more = parser.open(open, depth)?;
+                while more {
+                    if open == b'{' {
+                        self.field(parser, depth + 1)?;
+                    } else {
+                        self.item.get_or_insert_default().value(parser, depth + 1)?;
+                    }
+                    more = parser.more(if open == b'{' { b'}' } else { b']' })?;
+                }
+                Ok(())
+            }
+            found => Err(parser.unexpected(found, "a value")),
+        }
+    }
+
+    fn field(&mut self, parser: &mut Parser<'_>, depth: usize) -> Result<(), String> {
+        let key = parser.name()?;
+        let key = parser.text(&key);
+        let known = self.fields.iter().position(|(name, _)| name.as_bytes() == key);
+        let at = match known {
+            Some(at) => at,
+            None if self.fields.len() > MAX_FIELDS => return parser.skip(depth),
+            None => {
+                self.fields.push((String::from_utf8_lossy(key).into_owned(), Self::default()));
+                self.fields.len() - 1
+            }
+        };
+        self.fields[at].1.value(parser, depth)
+    }
+
+    /// How the columns with times write them: in one of Flink's forms if that is all of them.
+    pub(crate) fn times(&self) -> Times {
+        let [sql, iso, any] = self.count_times();
+        match (sql.max(iso) < any, iso > sql) {
+            (true, _) => Times::Any,
+            (_, true) => Times::As(TimestampFormat::Iso8601),
+            _ => Times::As(TimestampFormat::Sql),
+        }
+    }
+
+    fn count_times(&self) -> [usize; 3] {
+        let own = self.scalars.times().map(usize::from);
+        let nested = self.fields.iter().map(|(_, shape)| shape).chain(self.item.as_deref());
+        nested.map(Self::count_times).fold(own, |sum, more| [0, 1, 2].map(|form| sum[form] + more[form]))
+    }
+
+    /// Whether there was no field.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.fields.is_empty()
+    }
+
+    /// The columns of records; `None`: there are too many.
+    pub(crate) fn columns(&self, times: Times) -> Option<Vec<Field>> {
+        (self.fields.len() <= MAX_FIELDS).then(|| self.row(times, 1))
+    }
+
+    fn row(&self, times: Times, depth: usize) -> Vec<Field> {
+        self.fields
+            .iter()
+            .map(|(name, shape)| Field::new(name.clone(), shape.data_type(times, depth)))
+            .collect()
+    }
+
+    /// STRING holds the text of any value.
+    fn data_type(&self, times: Times, depth: usize) -> DataType {
+        match (self.text || self.number, self.boolean, self.object, self.array) {
+            (true, false, false, false) if self.text != self.number => self.scalars.json_type(times),
+            (false, true, false, false) => TypeKind::Boolean.into(),
+            (false, false, true, false)
+                if !self.fields.is_empty() && self.fields.len() <= MAX_FIELDS && depth < MAX_ROWS =>
+            {
+                TypeKind::Row(self.row(times, depth + 1)).into()
+            }
+            (false, false, false, true) if depth < MAX_ROWS => {
+                let item =
+                    self.item.as_ref().map_or_else(DataType::string, |i| i.data_type(times, depth + 1));
+                TypeKind::Array(Box::new(item)).into()
+            }
+            _ => DataType::string(),
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Texts that are no Unicode, in a file whose beginning was: the first `ü` of a large export may stand behind all that was looked at.
+
+use streamkeeper_text::{Charset, CharsetReader};
+
+use super::column::{Bytes, Column};
+use crate::codec::{Doubt, Doubts, RecordError};
+
+/// Makes Unicode of such values, each by itself. For tables that nobody has declared.
+pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mut Doubts) {
+    let Column::Text(texts) = column else { return };
+    if std::str::from_utf8(&texts.values).is_ok() {
+        return;
+    }
+    let rows = texts.rows();
+    let is_foreign = |texts: &Bytes, row: usize| std::str::from_utf8(texts.value(row)).is_err();
+    let charset = *known.get_or_insert_with(|| {
+        let foreign = (0..rows).filter(|row| is_foreign(texts, *row));
+        let lines: Vec<&[u8]> = foreign.map(|row| texts.value(row)).collect();
+        Charset::guess(&lines.join(&b'\n'))
+    });
+    let mut text = Vec::new();
+    texts.replace(|value, out| {
+        if std::str::from_utf8(value).is_ok() {
+            return out.extend_from_slice(value);
+        }
+        text.clear();
+        // It reads from memory.
+        let _ = std::io::Read::read_to_end(&mut CharsetReader::new(value, charset), &mut text);
+        out.extend_from_slice(&text);
+    });
+    if !doubts.known.contains(&Doubt::Charset) {
+        doubts.known.push(Doubt::Charset);
+        let reason = format!(
+            "some texts are no Unicode and are read as {}; /*+ OPTIONS('csv.charset' = '…') */, or 'raw.charset' of lines, says another",
+            charset.name()
+        );
+        doubts.new.push((Doubt::Charset, RecordError { offset: 0, end: 0, reason }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::AsArray;
+    use streamkeeper_types::schema::DataType;
+
+    use super::*;
+
+    #[test]
+    fn values_of_older_programs_become_unicode_and_others_stay() {
+        let mut column = Column::new(&DataType::string());
+        let Column::Text(texts) = &mut column else { panic!() };
+        [&b"M\xfcnchner Stra\xdfe"[..], "Zürich".as_bytes(), b"Ulm", b""]
+            .iter()
+            .for_each(|text| texts.push(text));
+        column.push_null();
+        let (mut known, mut doubts) = (None, Doubts::default());
+        mend(&mut column, &mut known, &mut doubts);
+        let array = column.finish().unwrap();
+        let values: Vec<_> = array.as_string::<i32>().iter().collect();
+        assert_eq!(values, [Some("Münchner Straße"), Some("Zürich"), Some("Ulm"), Some(""), None]);
+        assert!(doubts.new[0].1.reason.contains("windows-1252"));
+    }
+}

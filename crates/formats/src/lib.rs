@@ -1,0 +1,66 @@
+//! Streamkeeper's data formats: decoders from bytes to Arrow batches, and encoders back.
+//!
+//! | kind | formats |
+//! |---|---|
+//! | text | `csv`, `json`, `raw`; the logs `apache`, `nginx` and `syslog` |
+//! | change data capture | `debezium-json`, `canal-json`, `maxwell-json`, `ogg-json` |
+//! | binary records | `avro`, `avro-confluent`, `protobuf` |
+//! | columnar files | `parquet`, `arrow` |
+//! | workbooks | `.xlsx`, `.xls` and `.ods`, read as `csv`; `.xlsx` can be written |
+//!
+//! Formats that Flink also has follow its options and semantics. A decoder appends directly to Arrow builders,
+//! and only for the projected columns.
+//!
+//! - [`encode`], [`decode`]: convert batches that a program holds to text or files, and JSON lines to batches
+//! - [`infer`]: infers the format and the schema of files
+//! - [`options`], [`declared`], [`warnings`]: parse, declare and validate the options of a `WITH` clause
+//!
+//! The other modules are internal to Streamkeeper and hidden from these pages. `codec` has the `Decoder` and
+//! `Encoder` traits, `format` lists all formats, and `file` reads compressed files, archives and pipes. To add a
+//! format, implement the traits in a new module and list it in `format::FORMATS`.
+//!
+//! # Cargo features
+//!
+//! `xlsx` (on by default) reads and writes workbooks.
+
+#[doc(hidden)]
+pub mod avro;
+#[doc(hidden)]
+pub mod cells;
+#[doc(hidden)]
+pub mod codec;
+#[doc(hidden)]
+pub mod column;
+#[doc(hidden)]
+pub mod csv;
+pub mod declared;
+pub mod decode;
+#[doc(hidden)]
+pub mod documents;
+pub mod encode;
+#[doc(hidden)]
+pub mod file;
+#[doc(hidden)]
+pub mod format;
+pub mod infer;
+#[doc(hidden)]
+pub mod infinity;
+#[doc(hidden)]
+pub mod ipc;
+#[doc(hidden)]
+pub mod json;
+mod late_charset;
+mod log;
+pub mod options;
+#[doc(hidden)]
+pub mod parquet;
+#[doc(hidden)]
+pub mod print;
+mod protobuf;
+#[doc(hidden)]
+pub mod raw;
+mod units;
+mod value_types;
+pub mod warnings;
+#[cfg(feature = "xlsx")]
+mod workbook;

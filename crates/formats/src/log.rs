@@ -1,0 +1,424 @@
+//! `nginx`, `apache` and `syslog`: lines of logs as columns, which have the names below.
+//!
+//! A `-` is NULL. An empty line is no record.
+
+use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+use streamkeeper_types::text::written::{DateOrder, moment};
+
+use super::column::Column;
+use crate::codec::{Decoder, RecordError, projected_schema};
+use crate::declared::{Declared, flag};
+use crate::options::Options;
+
+pub(crate) const OPTIONS: &[Declared] =
+    &[flag("ignore-parse-errors", "false", "leaves out lines of another form")];
+
+/// What a web server notes of each request.
+const ACCESS: &[(&str, Kind)] = &[
+    ("address", Kind::Text),
+    ("user", Kind::Text),
+    ("time", Kind::Instant),
+    ("request", Kind::Text),
+    ("method", Kind::Text),
+    ("path", Kind::Text),
+    ("status", Kind::Number),
+    ("bytes", Kind::Number),
+    ("referer", Kind::Text),
+    ("agent", Kind::Text),
+];
+
+/// What syslog notes of each message. Its time is that of the host's clock.
+const SYSLOG: &[(&str, Kind)] = &[
+    ("time", Kind::Clock),
+    ("host", Kind::Text),
+    ("program", Kind::Text),
+    ("pid", Kind::Number),
+    ("message", Kind::Text),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Text,
+    Number,
+    Instant,
+    Clock,
+}
+
+/// A log, by its format's name.
+#[derive(Debug, Clone, Copy)]
+pub struct LogOptions {
+    pub name: &'static str,
+    ignore_parse_errors: bool,
+}
+
+impl LogOptions {
+    pub(crate) fn from_options(name: &'static str, options: &Options<'_>) -> Result<Self, ConnectorError> {
+        if !options.is_of("filesystem") {
+            return Err(ConnectorError::invalid(format!(
+                "the format '{name}' is for files, of the connector 'filesystem'"
+            )));
+        }
+        let ignore_parse_errors = options.bool(&format!("{name}.ignore-parse-errors"), false)?;
+        Ok(Self { name, ignore_parse_errors })
+    }
+
+    fn is_syslog(self) -> bool {
+        self.name == "syslog"
+    }
+
+    pub(crate) fn ignores_parse_errors(self) -> bool {
+        self.ignore_parse_errors
+    }
+}
+
+/// All columns of a log.
+pub(crate) fn columns(name: &str) -> Vec<Field> {
+    let known = if name == "syslog" { SYSLOG } else { ACCESS };
+    let column = |(name, kind): &(&str, Kind)| {
+        let data_type = match kind {
+            Kind::Text => DataType::string(),
+            Kind::Number => TypeKind::BigInt.into(),
+            Kind::Instant => TypeKind::TimestampLtz(3).into(),
+            Kind::Clock => TypeKind::Timestamp(3).into(),
+        };
+        Field::new(*name, data_type)
+    };
+    known.iter().map(column).collect()
+}
+
+/// Refuses columns that a log does not have, or has of another kind.
+pub(crate) fn check(options: LogOptions, columns: &[Field]) -> Result<(), ConnectorError> {
+    let known = self::columns(options.name);
+    for column in columns {
+        let found = known.iter().find(|known| known.name == column.name);
+        let (is_text, is_number) = match &column.data_type.kind {
+            TypeKind::Varchar(_) | TypeKind::Char(_) => (true, false),
+            TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt => (false, true),
+            _ => (false, false),
+        };
+        let fits = found.is_some_and(|found| match found.data_type.kind {
+            TypeKind::BigInt => is_number,
+            TypeKind::Varchar(_) => is_text,
+            TypeKind::TimestampLtz(_) => matches!(column.data_type.kind, TypeKind::TimestampLtz(_)),
+            _ => matches!(column.data_type.kind, TypeKind::Timestamp(_)),
+        });
+        if !fits {
+            let known: Vec<String> = known.iter().map(|c| format!("{} {}", c.name, c.data_type)).collect();
+            return Err(ConnectorError::invalid(format!(
+                "column `{}` {}: the format '{}' has {}",
+                column.name,
+                column.data_type,
+                options.name,
+                known.join(", ")
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Takes a line apart from its beginning.
+struct Line<'a>(&'a [u8]);
+
+impl<'a> Line<'a> {
+    /// Up to a byte, which is passed.
+    fn until(&mut self, end: u8) -> Option<&'a [u8]> {
+        let at = memchr::memchr(end, self.0)?;
+        let (taken, rest) = self.0.split_at(at);
+        self.0 = &rest[1..];
+        Some(taken)
+    }
+
+    /// Up to the next blank, or the end.
+    fn word(&mut self) -> &'a [u8] {
+        self.until(b' ').unwrap_or_else(|| std::mem::take(&mut self.0))
+    }
+
+    /// A text in quotes, within which a quote has a backslash before it, and the blank behind it.
+    fn quoted(&mut self) -> Option<&'a [u8]> {
+        let text = self.0.strip_prefix(b"\"")?;
+        let is_end =
+            |at: &usize| text[..*at].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 0;
+        let end = memchr::memchr_iter(b'"', text).find(is_end)?;
+        self.0 = text[end + 1..].strip_prefix(b" ").unwrap_or(&text[end + 1..]);
+        Some(&text[..end])
+    }
+}
+
+/// The parts of a line of a web server's log, in the order of [`ACCESS`].
+fn access(line: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut line = Line(line);
+    let address = line.word();
+    let before = line.until(b'[')?;
+    // Behind the identity, which nobody has; a name may have blanks.
+    let user = before.trim_ascii().splitn(2, |byte| *byte == b' ').nth(1)?;
+    let time = line.until(b']')?;
+    line.0 = line.0.strip_prefix(b" ")?;
+    let request = line.quoted()?;
+    let mut parts = request.splitn(3, |byte| *byte == b' ');
+    let (method, path) = (parts.next().unwrap_or_default(), parts.next());
+    // What is no request of HTTP has no method.
+    let method = if path.is_some() { method } else { b"-" };
+    let (status, bytes) = (line.word(), line.word());
+    let referer = line.quoted().unwrap_or(b"-");
+    let agent = line.quoted().unwrap_or(b"-");
+    Some(vec![
+        address,
+        user.trim_ascii(),
+        time,
+        request,
+        method,
+        path.unwrap_or(b"-"),
+        status,
+        bytes,
+        referer,
+        agent,
+    ])
+}
+
+/// The parts of a line of syslog, in the order of [`SYSLOG`]: `Dec  2 10:00:00 host program[12]: message`, or with a time that has its year.
+fn syslog(line: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut rest = Line(line);
+    if line.starts_with(b"<") {
+        rest.until(b'>')?;
+    }
+    if let Some(modern) = rest.0.strip_prefix(b"1 ") {
+        let mut rest = Line(modern);
+        let (time, host, program, pid) = (rest.word(), rest.word(), rest.word(), rest.word());
+        rest.word();
+        let data = rest.0;
+        let message = match data.strip_prefix(b"- ") {
+            Some(message) => message,
+            None => memchr::memmem::find(data, b"] ").map_or(data, |end| &data[end + 2..]),
+        };
+        return Some(vec![
+            time,
+            host,
+            program,
+            pid,
+            message.strip_prefix(b"\xef\xbb\xbf").unwrap_or(message),
+        ]);
+    }
+    // The time of older ones has three words, of which the second may be a digit behind two blanks.
+    let time = if rest.0.first()?.is_ascii_digit() { rest.word() } else { rest.0.get(..15)? };
+    if !time[0].is_ascii_digit() {
+        rest.0 = rest.0[15..].strip_prefix(b" ")?;
+    }
+    let host = rest.word();
+    let tag = memchr::memmem::find(rest.0, b": ").filter(|end| !rest.0[..*end].contains(&b' '));
+    let Some(end) = tag else { return Some(vec![time, host, b"-", b"-", rest.0]) };
+    let (tag, message) = (&rest.0[..end], &rest.0[end + 2..]);
+    let (program, pid) = match memchr::memchr(b'[', tag) {
+        Some(at) => (&tag[..at], tag[at + 1..].strip_suffix(b"]").unwrap_or(b"-")),
+        None => (tag, &b"-"[..]),
+    };
+    Some(vec![time, host, program, pid, message])
+}
+
+/// `20/Dec/2025:00:00:01 +0100` in the usual order.
+fn of_access(text: &[u8]) -> Option<Vec<u8>> {
+    let mut text = text.to_vec();
+    *text.get_mut(11).filter(|byte| **byte == b':')? = b' ';
+    Some(text)
+}
+
+pub(crate) struct LogDecoder {
+    options: LogOptions,
+    /// For each column, which part of a line it has.
+    columns: Vec<(usize, Column)>,
+    schema: SchemaRef,
+    rows: usize,
+    skipped: u64,
+    /// Of times that do not say it.
+    year: i64,
+}
+
+impl LogDecoder {
+    pub(crate) fn new(options: LogOptions, columns: &[Field], projection: &[usize]) -> Self {
+        let known = self::columns(options.name);
+        let part = |name: &str| known.iter().position(|column| column.name == name).unwrap_or(0);
+        let column = |at: &usize| (part(&columns[*at].name), Column::new(&columns[*at].data_type));
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        let days = now.map_or(0, |now| now.as_secs() as i64 / 86_400);
+        Self {
+            options,
+            columns: projection.iter().map(column).collect(),
+            schema: projected_schema(columns, projection),
+            rows: 0,
+            skipped: 0,
+            year: streamkeeper_types::text::time::civil_from_days(days).0,
+        }
+    }
+
+    /// Appends a row, or says what is wrong.
+    fn line(&mut self, line: &[u8]) -> Result<(), String> {
+        let (parts, form) = match self.options.is_syslog() {
+            true => (syslog(line), "TIME HOST PROGRAM[PID]: MESSAGE"),
+            false => (access(line), "ADDRESS - USER [TIME] \"REQUEST\" STATUS BYTES \"REFERER\" \"AGENT\""),
+        };
+        let parts = parts.ok_or_else(|| format!("the line is not of the form {form}"))?;
+        for (part, column) in &mut self.columns {
+            let text = parts[*part];
+            let fits = match column {
+                _ if text == b"-" || text.is_empty() && !matches!(column, Column::Text(_)) => {
+                    column.push_null();
+                    true
+                }
+                Column::Text(texts) => {
+                    texts.push(text);
+                    true
+                }
+                Column::Timestamp { values, per_second, .. } => {
+                    let time = match self.options.is_syslog() {
+                        true if text.first().is_some_and(u8::is_ascii_digit) => moment(text, DateOrder::Ymd),
+                        true => of_year(text, self.year),
+                        false => of_access(text).and_then(|text| moment(&text, DateOrder::Dmy)),
+                    };
+                    let value = time.and_then(|(days, nanos, _)| {
+                        streamkeeper_types::text::time::to_epoch(days, nanos?, *per_second)
+                    });
+                    value.map(|value| values.values.push(value)).is_some()
+                }
+                // A program's place may have a text where its number is usual.
+                numbers => {
+                    numbers.push_number(text) || {
+                        numbers.push_null();
+                        true
+                    }
+                }
+            };
+            if !fits {
+                return Err(format!("'{}' is no time", crate::codec::shorten(text)));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `Dec  2 10:00:00`, in this year or, if that would be far ahead, in the last one.
+fn of_year(text: &[u8], year: i64) -> Option<(i64, Option<i64>, bool)> {
+    let text = std::str::from_utf8(text).ok()?;
+    let (date, time) = (text.get(..6)?.trim(), text.get(7..)?);
+    let of = |year: i64| moment(format!("{date} {year} {time}").as_bytes(), DateOrder::Ymd);
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?;
+    let tomorrow = now.as_secs() as i64 / 86_400 + 1;
+    of(year).filter(|(days, ..)| *days <= tomorrow).or_else(|| of(year - 1))
+}
+
+impl Decoder for LogDecoder {
+    fn decode(
+        &mut self,
+        bytes: &[u8],
+        eof: bool,
+        stop_at: usize,
+        max_rows: usize,
+    ) -> Result<usize, RecordError> {
+        let mut at = 0;
+        while self.rows < max_rows && at < bytes.len() && at < stop_at {
+            let end = match memchr::memchr(b'\n', &bytes[at..]) {
+                Some(length) => at + length,
+                None if eof => bytes.len(),
+                None => break,
+            };
+            let line = bytes[at..end].strip_suffix(b"\r").unwrap_or(&bytes[at..end]);
+            if !line.trim_ascii().is_empty() {
+                match self.line(line) {
+                    Ok(()) => self.rows += 1,
+                    Err(reason) => {
+                        let rows = self.rows;
+                        self.take_back(rows);
+                        if !self.options.ignore_parse_errors {
+                            return Err(RecordError { offset: at, end, reason });
+                        }
+                        self.skipped += 1;
+                    }
+                }
+            }
+            at = (end + 1).min(bytes.len());
+        }
+        Ok(at)
+    }
+
+    fn rows(&self) -> usize {
+        self.rows
+    }
+
+    fn take_back(&mut self, rows: usize) {
+        self.rows = rows;
+        self.columns.iter_mut().for_each(|(_, column)| column.truncate(rows));
+    }
+
+    fn num_bytes(&self) -> usize {
+        self.columns.iter().map(|(_, column)| column.num_bytes()).sum()
+    }
+
+    fn finish(&mut self) -> OperatorResult<RecordBatch> {
+        let arrays: Vec<ArrayRef> =
+            self.columns.iter_mut().map(|(_, column)| column.finish()).collect::<Result<_, _>>()?;
+        let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.rows)));
+        Ok(RecordBatch::try_new_with_options(self.schema.clone(), arrays, &options)?)
+    }
+
+    fn take_skipped(&mut self) -> u64 {
+        std::mem::take(&mut self.skipped)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(parts: Option<Vec<&[u8]>>) -> String {
+        let parts = parts.unwrap_or_default();
+        parts.iter().map(|part| String::from_utf8_lossy(part)).collect::<Vec<_>>().join("|")
+    }
+
+    #[test]
+    fn lines_of_web_servers() {
+        let combined = br#"203.0.113.1 - Ann Lee [20/Dec/2025:00:00:01 +0100] "GET /a?b=\"c\" HTTP/1.1" 200 512 "-" "Mozilla/5.0 (X11; Linux)""#;
+        assert_eq!(
+            texts(access(combined)),
+            r#"203.0.113.1|Ann Lee|20/Dec/2025:00:00:01 +0100|GET /a?b=\"c\" HTTP/1.1|GET|/a?b=\"c\"|200|512|-|Mozilla/5.0 (X11; Linux)"#
+        );
+        let common = br#"::1 - - [20/Dec/2025:00:00:01 +0100] "\x16\x03" 400 -"#;
+        assert_eq!(texts(access(common)), r"::1|-|20/Dec/2025:00:00:01 +0100|\x16\x03|-|-|400|-|-|-");
+        assert_eq!(access(b"started"), None);
+        let columns = columns("nginx");
+        let mut decoder =
+            LogDecoder::new(LogOptions { name: "nginx", ignore_parse_errors: false }, &columns, &[2, 6]);
+        let bytes = [&combined[..], b"\n\n", common].concat();
+        assert_eq!(decoder.decode(&bytes, true, usize::MAX, 10).unwrap(), bytes.len());
+        let rows = decoder.finish().unwrap();
+        let mut out = Vec::new();
+        crate::print::print_batch(&rows, 2, b"", &mut out).unwrap();
+        assert_eq!(
+            String::from_utf8(out).unwrap(),
+            "+I[2025-12-19T23:00:01Z, 200]\n+I[2025-12-19T23:00:01Z, 400]\n"
+        );
+        assert!(decoder.decode(b"started\n", true, usize::MAX, 10).is_err());
+    }
+
+    #[test]
+    fn lines_of_syslog() {
+        assert_eq!(
+            texts(syslog(b"Dec  2 10:00:00 web app[12]: it is: done")),
+            "Dec  2 10:00:00|web|app|12|it is: done"
+        );
+        assert_eq!(
+            texts(syslog(b"2025-12-02T10:00:00.5+01:00 web kernel: up")),
+            "2025-12-02T10:00:00.5+01:00|web|kernel|-|up"
+        );
+        assert_eq!(
+            texts(syslog(b"<34>1 2025-10-11T22:14:15Z web su 7 ID47 [a b=\"c\"] failed")),
+            "2025-10-11T22:14:15Z|web|su|7|failed"
+        );
+        let (days, nanos, _) = of_year(b"Dec  2 10:00:00", 2020).unwrap();
+        assert_eq!(
+            (streamkeeper_types::text::time::civil_from_days(days), nanos),
+            ((2020, 12, 2), Some(36_000_000_000_000))
+        );
+    }
+}

@@ -1,0 +1,394 @@
+//! The options of a table's `WITH` clause: every one that is given must be taken by the connector or its format.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use streamkeeper_dataflow::config::parse_memory_size;
+use streamkeeper_dataflow::config::secret::shown;
+use streamkeeper_types::ConnectorError;
+
+use crate::declared::{Declared, Kind};
+use crate::warnings::Warnings;
+
+/// Options while they are read; remembers which names were asked for, so that what is left over can be refused.
+pub struct Options<'a> {
+    connector: &'a str,
+    table: &'a str,
+    /// What that is the name of.
+    noun: &'static str,
+    given: &'a BTreeMap<String, String>,
+    /// What stands before each name.
+    prefix: String,
+    known: Rc<RefCell<Known>>,
+    warnings: Warnings,
+    /// What relative paths are relative to.
+    base_dir: &'a Path,
+}
+
+/// What a statement does with a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Use {
+    Scan,
+    Lookup,
+    Sink,
+}
+
+impl Use {
+    /// Whether an option can matter to it, by how its name begins.
+    fn concerns(self, name: &str) -> bool {
+        match name.split('.').next() {
+            Some("scan" | "source") => self == Self::Scan,
+            Some("lookup") => self == Self::Lookup,
+            Some("sink") => self == Self::Sink,
+            _ => true,
+        }
+    }
+}
+
+#[derive(Default)]
+struct Known {
+    /// The names that were asked for.
+    asked: BTreeSet<String>,
+    /// Those that exist, with what stands before them here.
+    declared: Vec<(String, &'static [Declared])>,
+}
+
+impl Known {
+    fn is_declared(&self, name: &str, is: fn(&Declared, &str) -> bool) -> bool {
+        let is_in = |(begin, list): &(String, &[Declared])| {
+            name.strip_prefix(begin.as_str()).is_some_and(|rest| list.iter().any(|option| is(option, rest)))
+        };
+        self.declared.iter().any(is_in)
+    }
+
+    /// What stands for many names is known only if somebody has asked for it: `fields.nmae.kind` is a mistake.
+    fn knows(&self, name: &str) -> bool {
+        name == "connector"
+            || self.asked.contains(name)
+            || self.is_declared(name, |option, name| option.name == name)
+    }
+}
+
+impl<'a> Options<'a> {
+    /// The options of a table with this connector.
+    pub fn new(table: &'a str, connector: &'a str, given: &'a BTreeMap<String, String>) -> Self {
+        let warnings = Warnings::default();
+        Self {
+            connector,
+            table,
+            noun: "table",
+            given,
+            prefix: String::new(),
+            known: Rc::default(),
+            warnings,
+            base_dir: Path::new(""),
+        }
+    }
+
+    /// The options of a model with this provider.
+    #[doc(hidden)]
+    pub fn of_model(model: &'a str, provider: &'a str, given: &'a BTreeMap<String, String>) -> Self {
+        Self { noun: "model", ..Self::new(model, provider, given) }
+    }
+
+    /// The same, with what a person should know of them going to `warnings`.
+    #[doc(hidden)]
+    pub fn with_warnings(self, warnings: Warnings) -> Self {
+        Self { warnings, ..self }
+    }
+
+    /// The same, with relative paths beginning at `base_dir`.
+    #[doc(hidden)]
+    pub fn with_base_dir(self, base_dir: &'a Path) -> Self {
+        Self { base_dir, ..self }
+    }
+
+    /// Says something of the table that a person should know, though it is no error. It is told once for each statement.
+    pub fn warn(&self, text: impl std::fmt::Display) {
+        self.warnings.add(format!("table `{}`: {text}", self.table));
+    }
+
+    /// Says that an option changes nothing, if it was given. For those that are [declared](Kind::Ignored) so this is done.
+    pub fn warn_ignored(&self, name: &str) {
+        let name = format!("{}{name}", self.prefix);
+        if self.given.contains_key(&name) {
+            self.warnings.add_ignored(self.table, name);
+        }
+    }
+
+    /// Says which options change nothing, of those that are for what is done with the table.
+    #[doc(hidden)]
+    pub fn warn_of_ignored(&self, using: Use) {
+        let known = self.known.borrow();
+        let is_ignored = |(name, value): &(&String, &String)| {
+            let mut declared = known.declared.iter().filter_map(|(begin, list)| {
+                let rest = name.strip_prefix(begin.as_str())?;
+                // What has a name of its own comes before what begins as many do.
+                list.iter().filter(|option| option.is(rest)).min_by_key(|option| option.name != rest)
+            });
+            let is_told = |option: &Declared| {
+                option.kind == Kind::Ignored && !option.default.eq_ignore_ascii_case(value)
+            };
+            using.concerns(name) && declared.next().is_some_and(is_told)
+        };
+        for (name, _) in self.given.iter().filter(is_ignored) {
+            self.warnings.add_ignored(self.table, name);
+        }
+    }
+
+    /// Says which options there are, whoever reads them: those of the other direction are no mistake. Each has `begin` before its name.
+    #[doc(hidden)]
+    pub fn declare(&self, begin: &str, lists: &'static [&'static [Declared]]) {
+        let begin = format!("{}{begin}", self.prefix);
+        self.known.borrow_mut().declared.extend(lists.iter().map(|list| (begin.clone(), *list)));
+    }
+
+    /// Those that begin with `prefix`, by what follows it.
+    pub fn within(&self, prefix: &str) -> Self {
+        let prefix = format!("{}{prefix}", self.prefix);
+        Self { prefix, known: self.known.clone(), warnings: self.warnings.clone(), ..*self }
+    }
+
+    /// What stands before each name.
+    pub fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    /// The text of an option, whatever stands before the others.
+    pub fn whole(&self, name: &str) -> Option<&'a str> {
+        self.given.get(name).map(String::as_str)
+    }
+
+    /// All of them, with their values: for whom else they are for.
+    pub fn rest(&self) -> BTreeMap<String, String> {
+        let of_prefix = |(name, value): (&String, &String)| {
+            let rest = name.strip_prefix(&self.prefix)?;
+            self.known.borrow_mut().asked.insert(name.clone());
+            Some((rest.to_owned(), value.clone()))
+        };
+        self.given.iter().filter_map(of_prefix).collect()
+    }
+
+    /// Whether they are those of this connector.
+    pub fn is_of(&self, connector: &str) -> bool {
+        self.connector == connector
+    }
+
+    /// The text of an option, if it was given.
+    pub fn get(&self, name: &str) -> Option<&'a str> {
+        let name = format!("{}{name}", self.prefix);
+        let value = self.given.get(&name).map(String::as_str);
+        self.known.borrow_mut().asked.insert(name);
+        value
+    }
+
+    /// A file of this machine, if it was given.
+    pub fn path(&self, name: &str) -> Option<PathBuf> {
+        self.get(name).map(|path| self.base_dir.join(path))
+    }
+
+    /// An option that must be given.
+    ///
+    /// # Errors
+    /// When it is not so.
+    pub fn required(&self, name: &str) -> Result<&'a str, ConnectorError> {
+        self.get(name).ok_or_else(|| {
+            ConnectorError::invalid(format!(
+                "One or more required options are missing for {} `{}`.\n\nMissing required options are:\n\n{}{name}",
+                self.noun, self.table, self.prefix
+            ))
+        })
+    }
+
+    /// That an option's value is not what is expected.
+    pub fn invalid(&self, name: &str, value: &str, expected: &str) -> ConnectorError {
+        let value = shown(name, value);
+        ConnectorError::invalid(format!(
+            "Invalid value for option '{}{name}' of {} `{}`: '{value}' is not {expected}",
+            self.prefix, self.noun, self.table
+        ))
+    }
+
+    /// `true` or `false`.
+    ///
+    /// # Errors
+    /// When it is not so.
+    pub fn bool(&self, name: &str, default: bool) -> Result<bool, ConnectorError> {
+        match self.get(name) {
+            None => Ok(default),
+            Some(text) if text.eq_ignore_ascii_case("true") => Ok(true),
+            Some(text) if text.eq_ignore_ascii_case("false") => Ok(false),
+            Some(text) => Err(self.invalid(name, text, "true or false")),
+        }
+    }
+
+    /// A number, if it was given.
+    ///
+    /// # Errors
+    /// When it is not so.
+    pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, ConnectorError> {
+        self.get(name)
+            .map(|text| text.trim().parse().map_err(|_| self.invalid(name, text, "a number in range")))
+            .transpose()
+    }
+
+    /// A single ASCII character; Flink's escapes such as `\t` are understood.
+    ///
+    /// # Errors
+    /// When it is not so.
+    pub fn character(&self, name: &str, default: Option<u8>) -> Result<Option<u8>, ConnectorError> {
+        let Some(text) = self.get(name) else { return Ok(default) };
+        let unescaped = match text {
+            "\\t" => "\t",
+            "\\\\" => "\\",
+            other => other,
+        };
+        match unescaped.as_bytes() {
+            [byte] if byte.is_ascii() && !matches!(byte, b'\n' | b'\r') => Ok(Some(*byte)),
+            _ => Err(self.invalid(name, text, "a single ASCII character")),
+        }
+    }
+
+    /// A duration in Flink's form: `30 min`, `1s`, `500`.
+    ///
+    /// # Errors
+    /// When it is not so.
+    pub fn duration(&self, name: &str, default: Duration) -> Result<Duration, ConnectorError> {
+        let Some(text) = self.get(name) else { return Ok(default) };
+        parse_duration(text).ok_or_else(|| self.invalid(name, text, "a duration such as '30 min'"))
+    }
+
+    /// Bytes, in Flink's form: `128MB`, `1 kb`, `4096`.
+    ///
+    /// # Errors
+    /// When it is not so.
+    pub fn memory_size(&self, name: &str, default: u64) -> Result<u64, ConnectorError> {
+        let Some(text) = self.get(name) else { return Ok(default) };
+        parse_memory_size(text).map_err(|_| self.invalid(name, text, "a size such as '128MB'"))
+    }
+
+    /// Refuses an option that exists, but whose effect is not there yet.
+    ///
+    /// # Errors
+    /// When it is not so.
+    pub fn refuse(&self, name: &str, why: &str) -> Result<(), ConnectorError> {
+        match self.given.get(name) {
+            None => Ok(()),
+            Some(value) => Err(ConnectorError::invalid(format!(
+                "Option '{name}' = '{value}' of {} `{}` is not supported: {why}",
+                self.noun, self.table
+            ))),
+        }
+    }
+
+    /// Refuses what nobody asked for.
+    ///
+    /// # Errors
+    /// When it is not so.
+    pub fn finish(&self) -> Result<(), ConnectorError> {
+        let known = self.known.borrow();
+        debug_assert!(
+            known.declared.is_empty() || known.asked.iter().all(|name| known.is_declared(name, Declared::is)),
+            "'{}' reads options that it does not declare: {:?}",
+            self.connector,
+            known.asked.iter().filter(|name| !known.is_declared(name, Declared::is)).collect::<Vec<_>>()
+        );
+        let unknown: Vec<&str> =
+            self.given.keys().map(String::as_str).filter(|name| !known.knows(name)).collect();
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        let declared = known
+            .declared
+            .iter()
+            .flat_map(|(begin, list)| list.iter().map(move |o| format!("{begin}{}", o.name)));
+        let connector = (self.noun == "table").then(|| "connector".to_owned());
+        let supported: BTreeSet<String> =
+            declared.chain(known.asked.iter().cloned()).chain(connector).collect();
+        let supported: Vec<String> = supported.into_iter().collect();
+        Err(ConnectorError::invalid(format!(
+            "Unsupported options found for '{}' ({} `{}`).\n\nUnsupported options:\n\n{}\n\nSupported options:\n\n{}",
+            self.connector,
+            self.noun,
+            self.table,
+            unknown.join("\n"),
+            supported.join("\n")
+        )))
+    }
+}
+
+fn split_unit(text: &str) -> Option<(u64, String)> {
+    let text = text.trim();
+    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let number = text[..digits].parse().ok()?;
+    Some((number, text[digits..].trim().to_ascii_lowercase()))
+}
+
+fn parse_duration(text: &str) -> Option<Duration> {
+    let (number, unit) = split_unit(text)?;
+    let nanos: u64 = match unit.as_str() {
+        "ns" | "nano" | "nanos" | "nanosecond" | "nanoseconds" => 1,
+        "us" | "µs" | "micro" | "micros" | "microsecond" | "microseconds" => 1_000,
+        "" | "ms" | "milli" | "millis" | "millisecond" | "milliseconds" => 1_000_000,
+        "s" | "sec" | "secs" | "second" | "seconds" => 1_000_000_000,
+        "m" | "min" | "minute" | "minutes" => 60_000_000_000,
+        "h" | "hour" | "hours" => 3_600_000_000_000,
+        "d" | "day" | "days" => 86_400_000_000_000,
+        _ => return None,
+    };
+    Some(Duration::from_nanos(number.checked_mul(nanos)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::declared::{ignored, needless, only, text};
+
+    #[test]
+    fn durations_take_flinks_units() {
+        assert_eq!(parse_duration("30 min"), Some(Duration::from_secs(1800)));
+        assert_eq!(parse_duration("5"), Some(Duration::from_millis(5)));
+        assert_eq!(parse_duration("99999999999999999999 d"), None);
+    }
+
+    #[test]
+    fn options_that_change_nothing_are_told_to_whom_they_could_matter() {
+        const OPTIONS: &[Declared] = &[
+            text("*", "", ""),
+            ignored("sink.parallelism"),
+            ignored("scan.parallelism"),
+            only("mode", "FULL"),
+            needless("fetch-size"),
+        ];
+        let told = |given: &[(&str, &str)], using| {
+            let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            let warnings = Warnings::default();
+            let options = Options::new("t", "print", &given).with_warnings(warnings.clone());
+            options.declare("", &[OPTIONS]);
+            options.warn_of_ignored(using);
+            options.within("x.").warn_ignored("y");
+            warnings.take().join("; ")
+        };
+        let both = [("sink.parallelism", "1"), ("scan.parallelism", "1"), ("fetch-size", "9"), ("a", "b")];
+        assert_eq!(told(&both, Use::Sink), "table `t`: 'sink.parallelism' changes nothing here");
+        assert_eq!(told(&both, Use::Scan), "table `t`: 'scan.parallelism' changes nothing here");
+        assert_eq!(told(&both, Use::Lookup), "");
+        assert_eq!(told(&[("mode", "full")], Use::Lookup), "");
+        assert_eq!(told(&[("mode", "NONE")], Use::Lookup), "table `t`: 'mode' changes nothing here");
+        assert_eq!(told(&[("x.y", "")], Use::Scan), "table `t`: 'x.y' changes nothing here");
+    }
+
+    #[test]
+    fn leftover_options_are_refused_with_a_list_of_what_there_is() {
+        let given = BTreeMap::from([("connector".into(), "print".into()), ("prnt".into(), "x".into())]);
+        let options = Options::new("t", "print", &given);
+        options.get("print-identifier");
+        let message = options.finish().unwrap_err().to_string();
+        assert!(message.starts_with("Unsupported options found for 'print'"), "{message}");
+        assert!(message.contains("\nprnt\n") && message.contains("\nprint-identifier"), "{message}");
+    }
+}

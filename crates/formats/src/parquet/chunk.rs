@@ -1,0 +1,87 @@
+//! The bytes of one column in one row group, read in a few large pieces.
+
+use std::io::{self, Read};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use parquet::errors::Result;
+use parquet::file::reader::{ChunkReader, Length};
+
+use crate::file::ranges::Ranges;
+
+/// So much is read at a time, if there is so much.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// A part of a file.
+#[derive(Clone)]
+pub(super) struct Chunk {
+    file: Arc<Ranges>,
+    end: u64,
+    /// What was read last, and where it begins.
+    piece: Arc<Mutex<(u64, Bytes)>>,
+}
+
+impl Chunk {
+    pub(super) fn new(file: Arc<Ranges>, end: u64) -> Self {
+        let end = end.min(file.length);
+        Self { file, end, piece: Arc::default() }
+    }
+
+    /// At least `length` bytes from `start` on, if there are so many.
+    fn from(&self, start: u64, length: usize) -> io::Result<Bytes> {
+        let mut piece = self.piece.lock().unwrap_or_else(PoisonError::into_inner);
+        let (begin, bytes) = &*piece;
+        let skipped = start.checked_sub(*begin).and_then(|skipped| usize::try_from(skipped).ok());
+        if let Some(known) = skipped.filter(|skipped| *skipped < bytes.len())
+            && (bytes.len() - known >= length || begin + bytes.len() as u64 == self.end)
+        {
+            return Ok(bytes.slice(known..));
+        }
+        let wanted = (length as u64).max(PIECE_BYTES).min(self.end.saturating_sub(start));
+        let bytes = Bytes::from(self.file.read(start, wanted as usize)?);
+        *piece = (start, bytes.clone());
+        Ok(bytes)
+    }
+}
+
+impl Length for Chunk {
+    fn len(&self) -> u64 {
+        self.end
+    }
+}
+
+impl ChunkReader for Chunk {
+    type T = ChunkRead;
+
+    fn get_read(&self, start: u64) -> Result<ChunkRead> {
+        Ok(ChunkRead { chunk: self.clone(), at: start })
+    }
+
+    fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
+        let mut bytes = self.from(start, length)?;
+        if bytes.len() < length {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        bytes.truncate(length);
+        Ok(bytes)
+    }
+}
+
+/// Reads on from a place.
+pub(super) struct ChunkRead {
+    chunk: Chunk,
+    at: u64,
+}
+
+impl Read for ChunkRead {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if into.is_empty() || self.at >= self.chunk.end {
+            return Ok(0);
+        }
+        let bytes = self.chunk.from(self.at, 1)?;
+        let read = bytes.len().min(into.len());
+        into[..read].copy_from_slice(&bytes[..read]);
+        self.at += read as u64;
+        Ok(read)
+    }
+}

@@ -1,0 +1,205 @@
+//! Rows as a file: gathered column by column, and written a row group at a time.
+//!
+//! The `parquet` crate writes no INT96, in which Flink stores timestamps by default. But their bytes in a file are those of values of
+//! twelve bytes: so columns are written as such, and named INT96 when they are added to the file.
+
+use std::io::{self, Write};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arrow::array::RecordBatch;
+use arrow::datatypes::{Field as ArrowField, Schema, SchemaRef};
+use parquet::arrow::arrow_writer::{ArrowColumnWriter, ArrowRowGroupWriterFactory, compute_leaves};
+use parquet::errors::{ParquetError, Result};
+use parquet::file::metadata::ColumnChunkMetaData;
+use parquet::file::properties::{EnabledStatistics, WriterProperties};
+use parquet::file::writer::SerializedFileWriter;
+use parquet::schema::types::{ColumnDescriptor, SchemaDescriptor};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::ParquetOptions;
+use super::local::LocalClock;
+use super::stored::{stored, stored_type};
+use super::types::{Timestamps, file_schema};
+
+/// Writes files of rows with the same columns, one after the other.
+pub struct ParquetEncoder {
+    options: ParquetOptions,
+    columns: Vec<Field>,
+    file: Option<OpenFile>,
+}
+
+struct OpenFile {
+    written: Written,
+    writer: SerializedFileWriter<Written>,
+    /// Makes the writers of a row group's columns.
+    factory: ArrowRowGroupWriterFactory,
+    schema: SchemaRef,
+    file_type: SchemaDescriptor,
+    columns: Vec<ArrowColumnWriter>,
+    rows: usize,
+    timestamps: Timestamps,
+}
+
+/// What the writer of a file has written, until it is taken.
+#[derive(Clone, Default)]
+struct Written(Arc<Mutex<Vec<u8>>>);
+
+impl Written {
+    fn take_into(&self, out: &mut Vec<u8>) {
+        out.append(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+}
+
+impl Write for Written {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn failed(error: &ParquetError) -> OperatorError {
+    OperatorError::fatal(format!("rows cannot be written as parquet: {error}"))
+}
+
+impl ParquetEncoder {
+    pub(crate) fn new(options: ParquetOptions, columns: &[Field]) -> Self {
+        Self { options, columns: columns.to_vec(), file: None }
+    }
+
+    /// Adds rows to the file, beginning one if there is none, and what is complete of it to `out`.
+    ///
+    /// # Errors
+    /// When a file cannot hold a value.
+    pub fn encode(&mut self, batch: &RecordBatch, out: &mut Vec<u8>) -> OperatorResult<()> {
+        let mut file = match self.file.take() {
+            Some(file) => file,
+            None => OpenFile::new(&self.options, &self.columns).map_err(|e| failed(&e))?,
+        };
+        file.add(batch, &self.options).map_err(|e| failed(&e))?;
+        file.written.take_into(out);
+        self.file = Some(file);
+        Ok(())
+    }
+
+    /// The memory of the unfinished row group, in bytes.
+    pub fn buffered_bytes(&self) -> usize {
+        self.file.iter().flat_map(|file| &file.columns).map(ArrowColumnWriter::memory_size).sum()
+    }
+
+    /// Begins a file, which may stay without rows.
+    ///
+    /// # Errors
+    /// When a file cannot have these columns.
+    pub(crate) fn begin_file(&mut self) -> OperatorResult<()> {
+        self.file = Some(OpenFile::new(&self.options, &self.columns).map_err(|e| failed(&e))?);
+        Ok(())
+    }
+
+    /// Adds what is left of the file to `out`. The next row begins another one.
+    ///
+    /// # Errors
+    /// When a value could not be written.
+    pub fn end_file(&mut self, out: &mut Vec<u8>) -> OperatorResult<()> {
+        let Some(mut file) = self.file.take() else { return Ok(()) };
+        file.end_row_group().and_then(|()| file.writer.finish().map(drop)).map_err(|e| failed(&e))?;
+        file.written.take_into(out);
+        Ok(())
+    }
+}
+
+impl OpenFile {
+    fn new(options: &ParquetOptions, columns: &[Field]) -> Result<Self> {
+        let timestamps = options.int64.map_or(Timestamps::Int96, Timestamps::Int64);
+        let given = options.int64.map_or(Timestamps::Bytes, Timestamps::Int64);
+        let fields = to_arrow_schema(columns).fields.clone();
+        let stored = |field: &Arc<ArrowField>| {
+            ArrowField::new(field.name(), stored_type(field.data_type(), timestamps), true)
+        };
+        let schema = Arc::new(Schema::new(fields.iter().map(stored).collect::<Vec<_>>()));
+        let written = Written::default();
+        let file_type = file_schema(columns, timestamps)?;
+        let described = SchemaDescriptor::new(file_type.clone());
+        let properties = Arc::new(properties(options, &described));
+        let writer = SerializedFileWriter::new(written.clone(), file_type, properties.clone())?;
+        // Only its schema is used.
+        let plain = SerializedFileWriter::new(io::sink(), file_schema(columns, given)?, properties)?;
+        let factory = ArrowRowGroupWriterFactory::new(&plain, schema.clone());
+        let columns = factory.create_column_writers(0)?;
+        Ok(Self { written, writer, factory, schema, file_type: described, columns, rows: 0, timestamps })
+    }
+
+    fn add(&mut self, batch: &RecordBatch, options: &ParquetOptions) -> Result<()> {
+        let mut clock = (!options.utc).then(LocalClock::meant);
+        let mut writers = self.columns.iter_mut();
+        for (field, column) in self.schema.fields().iter().zip(batch.columns()) {
+            let column = stored(column, self.timestamps, &mut clock)?;
+            for leaf in compute_leaves(field, &column)? {
+                let writer =
+                    writers.next().ok_or_else(|| ParquetError::General("a column too many".into()))?;
+                writer.write(&leaf)?;
+            }
+        }
+        self.rows += batch.num_rows();
+        let bytes: usize = self.columns.iter().map(ArrowColumnWriter::get_estimated_total_bytes).sum();
+        if bytes >= options.block_bytes { self.end_row_group() } else { Ok(()) }
+    }
+
+    fn end_row_group(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.rows) == 0 {
+            return Ok(());
+        }
+        let next = self.factory.create_column_writers(self.writer.flushed_row_groups().len() + 1)?;
+        let mut row_group = self.writer.next_row_group()?;
+        for (leaf, column) in std::mem::replace(&mut self.columns, next).into_iter().enumerate() {
+            let mut chunk = column.close()?;
+            let descriptor = self.file_type.column(leaf);
+            if chunk.close().metadata.column_descr() != descriptor.as_ref() {
+                let close = chunk.close_mut();
+                close.metadata = named(&close.metadata, descriptor)?;
+            }
+            chunk.append_to_row_group(&mut row_group)?;
+        }
+        row_group.close()?;
+        Ok(())
+    }
+}
+
+/// The same column chunk as one of another type.
+fn named(of: &ColumnChunkMetaData, descriptor: Arc<ColumnDescriptor>) -> Result<ColumnChunkMetaData> {
+    let mut builder = ColumnChunkMetaData::builder(descriptor)
+        .set_compression_codec(of.compression_codec())
+        .set_encodings_mask(*of.encodings_mask())
+        .set_total_compressed_size(of.compressed_size())
+        .set_total_uncompressed_size(of.uncompressed_size())
+        .set_num_values(of.num_values())
+        .set_data_page_offset(of.data_page_offset())
+        .set_dictionary_page_offset(of.dictionary_page_offset())
+        .set_repetition_level_histogram(of.repetition_level_histogram().cloned())
+        .set_definition_level_histogram(of.definition_level_histogram().cloned());
+    if let Some(statistics) = of.page_encoding_stats() {
+        builder = builder.set_page_encoding_stats(statistics.clone());
+    }
+    builder.build()
+}
+
+fn properties(options: &ParquetOptions, schema: &SchemaDescriptor) -> WriterProperties {
+    let mut properties = WriterProperties::builder()
+        .set_created_by(concat!("streamkeeper version ", env!("CARGO_PKG_VERSION")).to_owned())
+        .set_compression(options.compression)
+        .set_data_page_size_limit(options.page_bytes)
+        .set_dictionary_enabled(options.dictionary)
+        .set_max_row_group_row_count(None);
+    // An INT96 has no order, and its bytes have a wrong one.
+    for column in schema.columns() {
+        if column.physical_type() == parquet::basic::Type::INT96 {
+            properties =
+                properties.set_column_statistics_enabled(column.path().clone(), EnabledStatistics::None);
+        }
+    }
+    properties.build()
+}

@@ -1,0 +1,458 @@
+//! The rows of a file, from any row on: row group after row group, and of each only the columns that are wanted.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+
+use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions, new_empty_array, new_null_array};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Fields, SchemaRef};
+use arrow::error::ArrowError;
+use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, RowGroups, RowSelection, RowSelector};
+use parquet::arrow::{FieldLevels, ProjectionMask, parquet_to_arrow_field_levels, parquet_to_arrow_schema};
+use parquet::basic::{Compression, Type as Physical};
+use parquet::column::page::{PageIterator, PageReader};
+use parquet::errors::{ParquetError, Result as FileResult};
+use parquet::file::metadata::{FooterTail, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
+use parquet::file::serialized_reader::SerializedPageReader;
+use parquet::schema::types::SchemaDescriptor;
+use streamkeeper_dataflow::batch::MAX_BATCH_BYTES;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::filter::Filter;
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::ParquetOptions;
+use super::chunk::Chunk;
+use super::fit::fitted;
+use super::local::LocalClock;
+use super::pages::{Codec, Decompressed};
+use super::skip::may_match;
+use crate::codec::BATCH_ROWS;
+use crate::file::ranges::Ranges;
+
+/// The end of a file: how long its footer is, and `PAR1`.
+const TAIL_BYTES: usize = 8;
+/// Most footers are in the last bytes of so many.
+const END_BYTES: u64 = 64 << 10;
+
+/// A file whose footer is known.
+pub struct ParquetFile {
+    ranges: Arc<Ranges>,
+    metadata: Arc<ParquetMetaData>,
+}
+
+/// What is wanted of each file.
+#[derive(Debug, Clone)]
+pub struct Wanted {
+    pub columns: Vec<Field>,
+    pub options: ParquetOptions,
+    /// What rows have to fulfil, by indices into `columns`.
+    pub filters: Vec<Filter>,
+}
+
+/// The rows from a place on.
+pub struct ParquetRows {
+    file: ParquetFile,
+    wanted: Arc<Wanted>,
+    schema: SchemaRef,
+    levels: FieldLevels,
+    /// Of each wanted column, if the file has it.
+    places: Vec<Option<Place>>,
+    /// The row group to open next, and the one at which to stop.
+    next: usize,
+    end: usize,
+    reader: Option<ParquetRecordBatchReader>,
+    /// What was read, but not given yet.
+    rest: Option<RecordBatch>,
+    position: u64,
+}
+
+/// Where a column is.
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    /// In the file's schema.
+    root: usize,
+    /// In what is read.
+    read: usize,
+    is_int96: bool,
+}
+
+/// Runs what reads a file of others, which may be damaged in ways that the reader does not expect.
+fn guarded<T>(read: impl FnOnce() -> FileResult<T>) -> FileResult<T> {
+    catch_unwind(AssertUnwindSafe(read))
+        .unwrap_or_else(|_| Err(ParquetError::General("it is damaged".to_owned())))
+}
+
+fn failed(path: &Path, error: &ParquetError) -> OperatorError {
+    if let ParquetError::External(cause) = error
+        && let Some(cause) = cause.downcast_ref::<io::Error>()
+        && cause.kind() != io::ErrorKind::UnexpectedEof
+    {
+        return OperatorError::io(format!("cannot read {}", path.display()), cause);
+    }
+    OperatorError::fatal(format!("{}: the file is damaged or cut: {error}", path.display()))
+}
+
+impl ParquetFile {
+    /// Reads the footer.
+    ///
+    /// # Errors
+    /// When the file cannot be read, or is no Parquet file.
+    pub fn open(path: &Path) -> OperatorResult<Self> {
+        let ranges = Ranges::open(path)
+            .map_err(|e| OperatorError::io(format!("cannot read {}", path.display()), &e))?;
+        let metadata = guarded(|| footer(&ranges)).map_err(|e| failed(path, &e))?;
+        Ok(Self { ranges: Arc::new(ranges), metadata: Arc::new(metadata) })
+    }
+
+    pub fn schema(&self) -> &SchemaDescriptor {
+        self.metadata.file_metadata().schema_descr()
+    }
+
+    /// The stored size of each row group.
+    pub fn row_group_bytes(&self) -> impl Iterator<Item = u64> {
+        self.metadata.row_groups().iter().map(|group| group.compressed_size().unsigned_abs())
+    }
+
+    fn rows(&self, row_group: usize) -> u64 {
+        self.metadata.row_group(row_group).num_rows().unsigned_abs()
+    }
+}
+
+fn footer(ranges: &Ranges) -> FileResult<ParquetMetaData> {
+    let wrong = |reason: &str| ParquetError::General(reason.to_owned());
+    let end = ranges.length.min(END_BYTES) as usize;
+    let mut bytes = ranges.read(ranges.length - end as u64, end)?;
+    let Some((_, tail)) = bytes.split_last_chunk::<TAIL_BYTES>() else {
+        return Err(wrong("it is too short for a Parquet file"));
+    };
+    if !tail.ends_with(b"PAR1") && !tail.ends_with(b"PARE") {
+        return Err(wrong("it does not end as a Parquet file"));
+    }
+    let tail = FooterTail::try_from(*tail)?;
+    let length = tail.metadata_length();
+    if tail.is_encrypted_footer() {
+        return Err(wrong("it is encrypted"));
+    }
+    if (length + TAIL_BYTES) as u64 > ranges.length {
+        return Err(wrong("its footer would be longer than the file"));
+    }
+    if length + TAIL_BYTES > bytes.len() {
+        bytes = ranges.read(ranges.length - (length + TAIL_BYTES) as u64, length + TAIL_BYTES)?;
+    }
+    let footer = &bytes[bytes.len() - length - TAIL_BYTES..bytes.len() - TAIL_BYTES];
+    let metadata = ParquetMetaDataReader::decode_metadata(footer)?;
+    if metadata.row_groups().iter().any(|group| group.num_rows() < 0) {
+        return Err(wrong("a row group has less than no rows"));
+    }
+    Ok(metadata)
+}
+
+impl ParquetRows {
+    /// The rows of the row groups from `first` up to `end` (`None`: to the last), without those before `position`, counted from the
+    /// beginning of the file.
+    ///
+    /// # Errors
+    /// When the file is no Parquet file, or a column is of a type that the table's does not hold.
+    pub fn open(
+        path: &Path,
+        wanted: Arc<Wanted>,
+        groups: (usize, Option<usize>),
+        position: Option<u64>,
+    ) -> OperatorResult<Self> {
+        Self::of(ParquetFile::open(path)?, wanted, groups, position)
+    }
+
+    /// The same of a file that is open.
+    pub fn of(
+        file: ParquetFile,
+        wanted: Arc<Wanted>,
+        (first, end): (usize, Option<usize>),
+        position: Option<u64>,
+    ) -> OperatorResult<Self> {
+        let count = file.metadata.num_row_groups();
+        let mut next = first.min(count);
+        let mut before: u64 = (0..next).map(|group| file.rows(group)).sum();
+        let position = position.unwrap_or(before).max(before);
+        while next < count && before + file.rows(next) <= position {
+            before += file.rows(next);
+            next += 1;
+        }
+        if next == count && position > before {
+            return Err(OperatorError::fatal(format!(
+                "{} has fewer than the {position} rows that had been read of it when the checkpoint was taken: it was replaced; start \
+                 without the checkpoint to read it anew",
+                file.ranges.path.display()
+            )));
+        }
+        let (places, levels) = plan(&file, &wanted)?;
+        Ok(Self {
+            schema: to_arrow_schema(&wanted.columns),
+            levels,
+            places,
+            next,
+            end: end.map_or(count, |end| end.min(count)),
+            reader: None,
+            rest: None,
+            position,
+            file,
+            wanted,
+        })
+    }
+
+    /// How many rows of the file are behind.
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// At most `max_rows` rows; `None` at the end.
+    ///
+    /// # Errors
+    /// When the file is damaged, or a value is beyond what its column holds.
+    pub fn next(&mut self, max_rows: usize) -> OperatorResult<Option<RecordBatch>> {
+        loop {
+            if let Some(batch) = self.rest.take() {
+                let rows = batch.num_rows().min(max_rows);
+                if rows < batch.num_rows() {
+                    self.rest = Some(batch.slice(rows, batch.num_rows() - rows));
+                }
+                self.position += rows as u64;
+                return Ok(Some(batch.slice(0, rows)));
+            }
+            if let Some(reader) = &mut self.reader {
+                match guarded(|| Ok(reader.next().transpose()?)) {
+                    Ok(Some(batch)) => self.rest = Some(self.fit(&batch)?),
+                    Ok(None) => self.reader = None,
+                    Err(error) => return Err(self.damaged(self.next - 1, &error)),
+                }
+                continue;
+            }
+            if self.next >= self.end {
+                return Ok(None);
+            }
+            self.open_next()?;
+        }
+    }
+
+    fn open_next(&mut self) -> OperatorResult<()> {
+        let (group, rows) = (self.next, self.file.rows(self.next));
+        let before: u64 = (0..group).map(|group| self.file.rows(group)).sum();
+        self.next += 1;
+        let read = self.places.iter().flatten().map(|place| place.root);
+        if !may_match(&self.file.metadata, group, &self.wanted, |column| {
+            Some(self.places.get(column)?.as_ref()?.root)
+        }) {
+            self.position = before + rows;
+            return Ok(());
+        }
+        let read: Vec<usize> = read.collect();
+        let metadata = self.file.metadata.row_group(group);
+        let schema = self.file.schema();
+        let bytes: i64 = (0..metadata.num_columns())
+            .filter(|leaf| read.contains(&schema.get_column_root_idx(*leaf)))
+            .map(|leaf| metadata.column(leaf))
+            // A dictionary stores a repeated value once, but a batch has it in every row.
+            .map(|chunk| chunk.uncompressed_size().max(chunk.unencoded_byte_array_data_bytes().unwrap_or(0)))
+            .fold(0, i64::saturating_add);
+        let each = usize::try_from(bytes / metadata.num_rows().max(1)).unwrap_or(0).max(1);
+        let batch = (MAX_BATCH_BYTES / each).clamp(1, BATCH_ROWS);
+        let skipped = self.position.saturating_sub(before) as usize;
+        let selection = (skipped > 0).then(|| {
+            RowSelection::from(vec![RowSelector::skip(skipped), RowSelector::select(rows as usize - skipped)])
+        });
+        let chunks = Group { file: &self.file, index: group };
+        let reader = guarded(|| {
+            ParquetRecordBatchReader::try_new_with_row_groups(&self.levels, &chunks, batch, selection)
+        });
+        self.reader = Some(reader.map_err(|e| self.damaged(group, &e))?);
+        Ok(())
+    }
+
+    /// The wanted columns of what was read.
+    fn fit(&self, batch: &RecordBatch) -> OperatorResult<RecordBatch> {
+        let column = |(column, place): (&Field, &Option<Place>)| match place {
+            None => Ok(new_null_array(&column.data_type.to_arrow(), batch.num_rows())),
+            Some(place) => fitted_column(&self.file, column, *place, batch.column(place.read), &self.wanted),
+        };
+        let columns = self.wanted.columns.iter().zip(&self.places).map(column);
+        let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
+        let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
+        Ok(RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)?)
+    }
+
+    /// Finds out which column is damaged, by reading each alone.
+    fn damaged(&self, group: usize, error: &ParquetError) -> OperatorError {
+        let path = &self.file.ranges.path;
+        if let ParquetError::External(_) = error
+            && let passing @ OperatorError { .. } = failed(path, error)
+            && passing.is_recoverable()
+        {
+            return passing;
+        }
+        let chunks = Group { file: &self.file, index: group };
+        let is_damaged = |place: &Place| {
+            let read = guarded(|| {
+                let schema = self.file.schema();
+                let mask = ProjectionMask::roots(schema, [place.root]);
+                let levels = parquet_to_arrow_field_levels(schema, mask, None)?;
+                ParquetRecordBatchReader::try_new_with_row_groups(&levels, &chunks, BATCH_ROWS, None)?
+                    .try_for_each(|batch| batch.map(drop))?;
+                Ok(())
+            });
+            read.is_err()
+        };
+        let columns = self.wanted.columns.iter().zip(&self.places);
+        let mut damaged = columns.filter(|(_, place)| place.as_ref().is_some_and(is_damaged));
+        let column = damaged.next().map(|(column, _)| format!(", column `{}`", column.name));
+        let column = column.unwrap_or_default();
+        OperatorError::fatal(format!("{}{column}: row group {group} cannot be read: {error}", path.display()))
+    }
+}
+
+fn fitted_column(
+    file: &ParquetFile,
+    column: &Field,
+    place: Place,
+    values: &ArrayRef,
+    wanted: &Wanted,
+) -> OperatorResult<ArrayRef> {
+    let mut clock = (place.is_int96 && !wanted.options.utc).then(LocalClock::shown);
+    fitted(values, &column.data_type, &mut clock).map_err(|error| {
+        let reason = match error {
+            ArrowError::CastError(reason) => reason,
+            other => other.to_string(),
+        };
+        OperatorError::fatal(format!("{}, column `{}`: {reason}", file.ranges.path.display(), column.name))
+    })
+}
+
+/// Where the wanted columns are, and what to read for them.
+fn plan(file: &ParquetFile, wanted: &Wanted) -> OperatorResult<(Vec<Option<Place>>, FieldLevels)> {
+    let path = &file.ranges.path;
+    let schema = file.schema();
+    let roots = schema.root_schema().get_fields();
+    let root_of = |column: &Field| roots.iter().position(|field| field.name() == column.name);
+    let mut read: Vec<usize> = wanted.columns.iter().filter_map(root_of).collect();
+    read.sort_unstable();
+    read.dedup();
+    let int96 = |root: usize| {
+        (0..schema.num_columns()).any(|leaf| {
+            schema.get_column_root_idx(leaf) == root && schema.column(leaf).physical_type() == Physical::INT96
+        })
+    };
+    let places: Vec<Option<Place>> = wanted
+        .columns
+        .iter()
+        .map(|column| {
+            let root = root_of(column)?;
+            Some(Place { root, read: read.binary_search(&root).ok()?, is_int96: int96(root) })
+        })
+        .collect();
+    check_compression(file, &read)?;
+    let levels = guarded(|| {
+        // An INT96 is read in the unit of the column: in nanoseconds it would end in 2262.
+        let fields = parquet_to_arrow_schema(schema, None)?.fields;
+        let hint = |(root, field): (usize, &Arc<ArrowField>)| {
+            let column = wanted.columns.iter().find(|column| column.name == *field.name());
+            match (field.data_type(), column.map(|column| column.data_type.to_arrow())) {
+                (ArrowType::Timestamp(..), Some(ArrowType::Timestamp(unit, _))) if int96(root) => {
+                    Arc::new(field.as_ref().clone().with_data_type(ArrowType::Timestamp(unit, None)))
+                }
+                _ => field.clone(),
+            }
+        };
+        let hints: Fields = fields.iter().enumerate().map(hint).collect();
+        parquet_to_arrow_field_levels(
+            schema,
+            ProjectionMask::roots(schema, read.iter().copied()),
+            Some(&hints),
+        )
+    });
+    let levels = levels.map_err(|e| failed(path, &e))?;
+    // A wrong type is told before the first row, and of an empty file as well.
+    let no_rows = guarded(|| {
+        let schema = parquet_to_arrow_schema(schema, None)?;
+        Ok(places
+            .iter()
+            .map(|p| p.map(|p| new_empty_array(schema.field(p.root).data_type())))
+            .collect::<Vec<_>>())
+    });
+    for ((column, place), values) in
+        wanted.columns.iter().zip(&places).zip(no_rows.map_err(|e| failed(path, &e))?)
+    {
+        if let (Some(place), Some(values)) = (place, values) {
+            fitted_column(file, column, *place, &values, wanted)?;
+        }
+    }
+    Ok((places, levels))
+}
+
+fn check_compression(file: &ParquetFile, read: &[usize]) -> OperatorResult<()> {
+    for group in file.metadata.row_groups() {
+        for (leaf, column) in group.columns().iter().enumerate() {
+            let codec = match column.compression() {
+                Compression::LZO => "LZO",
+                _ => continue,
+            };
+            if read.contains(&file.schema().get_column_root_idx(leaf)) {
+                return Err(OperatorError::fatal(format!(
+                    "{}, column `{}`: it is compressed with {codec}, which cannot be read; SNAPPY, GZIP, LZ4, LZ4_RAW, ZSTD and BROTLI can",
+                    file.ranges.path.display(),
+                    column.column_path().string(),
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A row group, for the `parquet` crate.
+struct Group<'a> {
+    file: &'a ParquetFile,
+    index: usize,
+}
+
+impl RowGroups for Group<'_> {
+    fn num_rows(&self) -> usize {
+        self.file.rows(self.index) as usize
+    }
+
+    fn column_chunks(&self, leaf: usize) -> FileResult<Box<dyn PageIterator>> {
+        let column = self.file.metadata.row_group(self.index).column(leaf);
+        let (start, length) = column.byte_range();
+        let chunk = Arc::new(Chunk::new(self.file.ranges.clone(), start.saturating_add(length)));
+        let codec = match column.compression() {
+            Compression::ZSTD(_) => Some(Codec::Zstd),
+            Compression::BROTLI(_) => Some(Codec::Brotli),
+            _ => None,
+        };
+        let pages: Box<dyn PageReader> = if let Some(codec) = codec {
+            let stored = column.clone().into_builder().set_compression(Compression::UNCOMPRESSED).build()?;
+            let pages = SerializedPageReader::new(chunk, &stored, self.num_rows(), None)?;
+            Box::new(Decompressed { pages, codec, most: column.uncompressed_size().unsigned_abs() })
+        } else {
+            Box::new(SerializedPageReader::new(chunk, column, self.num_rows(), None)?)
+        };
+        Ok(Box::new(OneChunk(Some(pages))))
+    }
+
+    fn row_groups(&self) -> Box<dyn Iterator<Item = &RowGroupMetaData> + '_> {
+        Box::new(std::iter::once(self.file.metadata.row_group(self.index)))
+    }
+
+    fn metadata(&self) -> &ParquetMetaData {
+        &self.file.metadata
+    }
+}
+
+struct OneChunk(Option<Box<dyn PageReader>>);
+
+impl Iterator for OneChunk {
+    type Item = FileResult<Box<dyn PageReader>>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.take().map(Ok)
+    }
+}
+
+impl PageIterator for OneChunk {}

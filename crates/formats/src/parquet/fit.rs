@@ -1,0 +1,208 @@
+//! A column of a file as one of a table: of the same type, or of one that holds all its values.
+
+use std::sync::Arc;
+
+use arrow::array::{
+    Array, ArrayRef, AsArray, BinaryArray, ListArray, MapArray, PrimitiveArray, StringArray, StructArray,
+    make_array, new_null_array,
+};
+use arrow::datatypes::{
+    ArrowPrimitiveType, DataType as ArrowType, Decimal128Type, Float16Type, Float32Type, Float64Type,
+    Int8Type, Int16Type, Int32Type, Int64Type, Time32MillisecondType, Time64MicrosecondType,
+    Time64NanosecondType, TimeUnit, UInt8Type, UInt16Type, UInt32Type, UInt64Type,
+};
+use arrow::error::ArrowError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+use super::local::LocalClock;
+use super::types::sql_type;
+
+/// The values of `array` as those of type `to`.
+///
+/// # Errors
+/// When the type holds no such values, or not this one.
+pub fn held(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
+    fitted(array, to, &mut None)
+}
+
+/// The same. `clock`: its timestamps are instants that stand for what this machine's clocks showed.
+///
+/// # Errors
+/// When the type holds no such values, or not this one.
+pub(super) fn fitted(
+    array: &ArrayRef,
+    to: &DataType,
+    clock: &mut Option<LocalClock>,
+) -> Result<ArrayRef, ArrowError> {
+    let wanted = to.to_arrow();
+    let from = array.data_type();
+    if *from == wanted && clock.is_none() {
+        return Ok(array.clone());
+    }
+    macro_rules! integer {
+        ($from:ty) => {
+            match &wanted {
+                ArrowType::Int8 => converted::<$from, Int8Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Int16 => converted::<$from, Int16Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Int32 => converted::<$from, Int32Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Int64 => converted::<$from, Int64Type>(array, to, |value| value.try_into().ok()),
+                ArrowType::Decimal128(precision, 0) => {
+                    let most = 10i128.pow(u32::from(*precision));
+                    let within = |value| Some(i128::from(value)).filter(|value| value.abs() < most);
+                    retyped(&converted::<$from, Decimal128Type>(array, to, within)?, &wanted)
+                }
+                _ => Err(misfit(from, to)),
+            }
+        };
+    }
+    match (from, &wanted) {
+        (ArrowType::Null, _) => Ok(new_null_array(&wanted, array.len())),
+        (ArrowType::Int8, _) => integer!(Int8Type),
+        (ArrowType::Int16, _) => integer!(Int16Type),
+        (ArrowType::Int32, _) => integer!(Int32Type),
+        (ArrowType::Int64, _) => integer!(Int64Type),
+        (ArrowType::UInt8, _) => integer!(UInt8Type),
+        (ArrowType::UInt16, _) => integer!(UInt16Type),
+        (ArrowType::UInt32, _) => integer!(UInt32Type),
+        (ArrowType::UInt64, _) => integer!(UInt64Type),
+        (ArrowType::Float16, ArrowType::Float32) => {
+            converted::<Float16Type, Float32Type>(array, to, |value| Some(value.to_f32()))
+        }
+        (ArrowType::Float32, ArrowType::Float64) => {
+            converted::<Float32Type, Float64Type>(array, to, |value| Some(value.into()))
+        }
+        (ArrowType::Decimal128(_, scale), ArrowType::Decimal128(precision, wider)) if wider >= scale => {
+            let factor = 10i128.pow((wider - scale) as u32);
+            let most = 10i128.pow(u32::from(*precision));
+            let within = |value: i128| value.checked_mul(factor).filter(|value| value.abs() < most);
+            retyped(&converted::<Decimal128Type, Decimal128Type>(array, to, within)?, &wanted)
+        }
+        (ArrowType::Time64(TimeUnit::Microsecond), ArrowType::Time32(_)) => {
+            let millis = |value: i64| i32::try_from(value / 1_000).ok();
+            converted::<Time64MicrosecondType, Time32MillisecondType>(array, to, millis)
+        }
+        (ArrowType::Time64(_), ArrowType::Time32(_)) => {
+            let millis = |value: i64| i32::try_from(value / 1_000_000).ok();
+            converted::<Time64NanosecondType, Time32MillisecondType>(array, to, millis)
+        }
+        (ArrowType::Timestamp(unit, _), ArrowType::Timestamp(wanted_unit, _)) => {
+            let (from, per_second) = (per_second(*unit), per_second(*wanted_unit));
+            if from == per_second && clock.is_none() {
+                return retyped(array, &wanted);
+            }
+            let mut clock = clock.as_mut();
+            let scaled = |value: i64| {
+                let value = if per_second >= from {
+                    value.checked_mul(per_second / from)?
+                } else {
+                    value.div_euclid(from / per_second)
+                };
+                match &mut clock {
+                    None => Some(value),
+                    Some(clock) => value.checked_add(clock.offset(value, per_second)),
+                }
+            };
+            let numbers = retyped(array, &ArrowType::Int64)?;
+            retyped(&converted::<Int64Type, Int64Type>(&numbers, to, scaled)?, &wanted)
+        }
+        (ArrowType::Binary, ArrowType::Utf8) => {
+            let (offsets, values, nulls) = array.as_binary::<i32>().clone().into_parts();
+            Ok(Arc::new(StringArray::try_new(offsets, values, nulls)?))
+        }
+        (ArrowType::Utf8, ArrowType::Binary) => {
+            let (offsets, values, nulls) = array.as_string::<i32>().clone().into_parts();
+            Ok(Arc::new(BinaryArray::try_new(offsets, values, nulls)?))
+        }
+        (ArrowType::FixedSizeBinary(_), ArrowType::Binary) => {
+            Ok(Arc::new(array.as_fixed_size_binary().iter().collect::<BinaryArray>()))
+        }
+        _ => nested(array, to, &wanted, clock),
+    }
+}
+
+fn nested(
+    array: &ArrayRef,
+    to: &DataType,
+    wanted: &ArrowType,
+    clock: &mut Option<LocalClock>,
+) -> Result<ArrayRef, ArrowError> {
+    match (array.data_type(), &to.kind, wanted) {
+        (from, _, _) if from == wanted && !from.is_nested() => Ok(array.clone()),
+        (ArrowType::List(_), TypeKind::Array(item), ArrowType::List(field)) => {
+            let list = array.as_list::<i32>();
+            let items = fitted(list.values(), item, clock)?;
+            let list =
+                ListArray::try_new(field.clone(), list.offsets().clone(), items, list.nulls().cloned())?;
+            Ok(Arc::new(list))
+        }
+        (ArrowType::Map(..), TypeKind::Map(..) | TypeKind::Multiset(_), ArrowType::Map(entries, sorted)) => {
+            let int = DataType::from(TypeKind::Int);
+            let (key, value) = match &to.kind {
+                TypeKind::Map(key, value) => (key.as_ref(), value.as_ref()),
+                TypeKind::Multiset(item) => (item.as_ref(), &int),
+                _ => return Err(misfit(array.data_type(), to)),
+            };
+            let ArrowType::Struct(fields) = entries.data_type() else {
+                return Err(misfit(array.data_type(), to));
+            };
+            let map = array.as_map();
+            let pairs = vec![fitted(map.keys(), key, clock)?, fitted(map.values(), value, clock)?];
+            let pairs = StructArray::try_new(fields.clone(), pairs, None)?;
+            let (offsets, nulls) = (map.offsets().clone(), map.nulls().cloned());
+            Ok(Arc::new(MapArray::try_new(entries.clone(), offsets, pairs, nulls, *sorted)?))
+        }
+        (ArrowType::Struct(_), TypeKind::Row(fields), ArrowType::Struct(types)) => {
+            let rows = array.as_struct();
+            let field = |field: &Field| match rows.column_by_name(&field.name) {
+                Some(values) => fitted(values, &field.data_type, clock),
+                None => Ok(new_null_array(&field.data_type.to_arrow(), rows.len())),
+            };
+            let values = fields.iter().map(field).collect::<Result<Vec<_>, _>>()?;
+            let nulls = rows.nulls().cloned();
+            Ok(Arc::new(StructArray::try_new_with_length(types.clone(), values, nulls, rows.len())?))
+        }
+        (from, _, _) => Err(misfit(from, to)),
+    }
+}
+
+pub(super) fn per_second(unit: TimeUnit) -> i64 {
+    match unit {
+        TimeUnit::Second => 1,
+        TimeUnit::Millisecond => 1_000,
+        TimeUnit::Microsecond => 1_000_000,
+        TimeUnit::Nanosecond => 1_000_000_000,
+    }
+}
+
+#[cold]
+fn misfit(from: &ArrowType, to: &DataType) -> ArrowError {
+    let from = sql_type(from).map_or_else(|| from.to_string(), |kind| kind.to_string());
+    ArrowError::CastError(format!(
+        "the file has values of type {from}, which the table's type {to} does not hold"
+    ))
+}
+
+/// The same values under another type that stores them alike.
+pub(super) fn retyped(array: &ArrayRef, to: &ArrowType) -> Result<ArrayRef, ArrowError> {
+    Ok(make_array(array.to_data().into_builder().data_type(to.clone()).build()?))
+}
+
+fn converted<F: ArrowPrimitiveType, T: ArrowPrimitiveType>(
+    array: &ArrayRef,
+    to: &DataType,
+    mut convert: impl FnMut(F::Native) -> Option<T::Native>,
+) -> Result<ArrayRef, ArrowError> {
+    let array = array.as_primitive::<F>();
+    let is_valid = |row: usize| array.nulls().is_none_or(|nulls| nulls.is_valid(row));
+    let mut values = Vec::with_capacity(array.len());
+    for (row, value) in array.values().iter().enumerate() {
+        match convert(*value) {
+            Some(value) => values.push(value),
+            None if is_valid(row) => {
+                return Err(ArrowError::CastError(format!("{value:?} is beyond what {to} holds")));
+            }
+            None => values.push(T::Native::default()),
+        }
+    }
+    Ok(Arc::new(PrimitiveArray::<T>::try_new(values.into(), array.nulls().cloned())?))
+}

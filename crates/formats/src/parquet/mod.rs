@@ -1,0 +1,171 @@
+//! `parquet`: columns in row groups, in files.
+//!
+//! - [`types`]: the types of SQL in a file's schema, and the other way round
+//! - [`file`]: a file's footer, and the rows of its row groups
+//! - [`chunk`]: the bytes of a column in a row group; [`pages`], its pages if they are compressed with zstd or Brotli
+//! - [`fit`]: what was read as columns of a table
+//! - [`encode`]: rows as a file; [`stored`], as what a file can hold
+//! - [`skip`]: row groups in which no row is looked for
+//! - [`local`]: times by the clocks of this machine, as INT96 has them
+
+mod chunk;
+mod encode;
+mod file;
+mod fit;
+mod local;
+mod pages;
+mod skip;
+mod stored;
+mod types;
+
+use arrow::datatypes::TimeUnit;
+use parquet::basic::Compression;
+use streamkeeper_types::ConnectorError;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+use crate::declared::{Declared, choice, flag, ignored, text};
+use crate::options::Options;
+pub(crate) use encode::ParquetEncoder;
+pub use file::{ParquetFile, ParquetRows, Wanted};
+pub use fit::held;
+pub(crate) use types::{columns_of, sql_type};
+
+pub(crate) const OPTIONS: &[Declared] = &[
+    choice(
+        "compression",
+        &["SNAPPY", "GZIP", "LZ4", "LZ4_RAW", "UNCOMPRESSED"],
+        "of what is written. ZSTD and BROTLI can be read as well",
+    ),
+    flag(
+        "write.int64.timestamp",
+        "false",
+        "writes timestamps as INT64, which every reader knows, and not as INT96, as Hive does",
+    ),
+    choice("timestamp.time.unit", &["micros", "millis", "nanos"], "of INT64"),
+    flag("utc-timezone", "false", "an INT96 has the clocks of UTC, and not those of the machine's time zone"),
+    text("block.size", "128 MB", "of row groups"),
+    text("page.size", "1 MB", "of pages"),
+    flag("enable.dictionary", "true", "values that come again are written once"),
+    ignored("*"),
+];
+
+/// The options of the format, whose names begin with `parquet.`.
+#[derive(Debug, Clone)]
+pub struct ParquetOptions {
+    compression: Compression,
+    /// A row group is closed at this size.
+    block_bytes: usize,
+    page_bytes: usize,
+    dictionary: bool,
+    /// Whether INT96 has the clocks of UTC, and not those of this machine.
+    utc: bool,
+    /// How timestamps are written: as INT64 in this unit, or as INT96.
+    int64: Option<TimeUnit>,
+}
+
+impl Default for ParquetOptions {
+    fn default() -> Self {
+        Self {
+            compression: Compression::SNAPPY,
+            block_bytes: 128 << 20,
+            page_bytes: 1 << 20,
+            dictionary: true,
+            utc: false,
+            int64: None,
+        }
+    }
+}
+
+impl ParquetOptions {
+    /// For any reader: timestamps as INT64, in UTC.
+    pub fn for_all() -> Self {
+        Self { utc: true, int64: Some(TimeUnit::Microsecond), ..Self::default() }
+    }
+
+    pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
+        let options = options.within("parquet.");
+        let defaults = Self::default();
+        let unit = match options.get("timestamp.time.unit").map(str::to_ascii_lowercase).as_deref() {
+            None | Some("micros") => TimeUnit::Microsecond,
+            Some("millis") => TimeUnit::Millisecond,
+            Some("nanos") => TimeUnit::Nanosecond,
+            Some(other) => {
+                return Err(options.invalid("timestamp.time.unit", other, "nanos, micros or millis"));
+            }
+        };
+        let parsed = Self {
+            compression: compression(&options)?,
+            block_bytes: size(&options, "block.size", defaults.block_bytes)?,
+            page_bytes: size(&options, "page.size", defaults.page_bytes)?,
+            dictionary: options.bool("enable.dictionary", true)?,
+            utc: options.bool("utc-timezone", false)?,
+            int64: options.bool("write.int64.timestamp", false)?.then_some(unit),
+        };
+        // Settings of Hadoop's writer that change how a file is laid out, but not what is in it.
+        for (name, _) in options.rest() {
+            if name.starts_with("crypto.") || name.starts_with("encryption.") {
+                options.refuse(&format!("parquet.{name}"), "files are not encrypted")?;
+            }
+        }
+        Ok(parsed)
+    }
+}
+
+fn size(options: &Options<'_>, name: &str, default: usize) -> Result<usize, ConnectorError> {
+    let size = options.memory_size(name, default as u64)?;
+    match usize::try_from(size) {
+        Ok(size @ 1..) => Ok(size),
+        _ => Err(options.invalid(name, &size.to_string(), "a size greater than 0")),
+    }
+}
+
+fn compression(options: &Options<'_>) -> Result<Compression, ConnectorError> {
+    let Some(name) = options.get("compression") else { return Ok(Compression::SNAPPY) };
+    Ok(match name.to_ascii_uppercase().as_str() {
+        "UNCOMPRESSED" => Compression::UNCOMPRESSED,
+        "SNAPPY" => Compression::SNAPPY,
+        "GZIP" => Compression::GZIP(parquet::basic::GzipLevel::default()),
+        "LZ4" => Compression::LZ4,
+        "LZ4_RAW" => Compression::LZ4_RAW,
+        "ZSTD" | "BROTLI" | "LZO" => {
+            return Err(options.invalid(
+                "compression",
+                name,
+                "one that can be written: UNCOMPRESSED, SNAPPY, GZIP, LZ4 or LZ4_RAW",
+            ));
+        }
+        _ => {
+            return Err(options.invalid("compression", name, "UNCOMPRESSED, SNAPPY, GZIP, LZ4 or LZ4_RAW"));
+        }
+    })
+}
+
+/// Refuses columns that a file has no type for.
+pub(crate) fn check(columns: &[Field]) -> Result<(), ConnectorError> {
+    match columns.iter().find(|column| !is_supported(&column.data_type)) {
+        None => Ok(()),
+        Some(column) => Err(ConnectorError::invalid(format!(
+            "column `{}`: the parquet format does not support type {}",
+            column.name, column.data_type
+        ))),
+    }
+}
+
+fn is_supported(data_type: &DataType) -> bool {
+    match &data_type.kind {
+        TypeKind::Null
+        | TypeKind::Variant
+        | TypeKind::Bitmap
+        | TypeKind::IntervalYearMonth
+        | TypeKind::IntervalDayTime => false,
+        TypeKind::Array(item) | TypeKind::Multiset(item) => is_supported(item),
+        TypeKind::Map(key, value) => is_supported(key) && is_supported(value),
+        TypeKind::Row(fields) => {
+            !fields.is_empty() && fields.iter().all(|field| is_supported(&field.data_type))
+        }
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests;

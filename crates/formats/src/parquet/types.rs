@@ -1,0 +1,173 @@
+//! The types of SQL as types of a file, in the form that Flink and Hive write, and a file's types as types of SQL.
+
+use std::sync::Arc;
+
+use arrow::datatypes::{DataType as ArrowType, TimeUnit};
+use parquet::arrow::parquet_to_arrow_schema;
+use parquet::basic::{LogicalType, Repetition, TimeUnit as FileUnit, Type as Physical};
+use parquet::errors::ParquetError;
+use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
+use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
+
+/// How timestamps are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Timestamps {
+    Int64(TimeUnit),
+    Int96,
+    /// The twelve bytes of an INT96, for a writer that knows no such type.
+    Bytes,
+}
+
+/// The bytes of an INT96.
+pub(super) const INT96_BYTES: i32 = 12;
+
+/// The schema of files with these columns.
+pub(super) fn file_schema(columns: &[Field], timestamps: Timestamps) -> Result<TypePtr, ParquetError> {
+    let fields = fields(columns, timestamps)?;
+    Ok(Arc::new(Type::group_type_builder("flink_schema").with_fields(fields).build()?))
+}
+
+fn fields(columns: &[Field], timestamps: Timestamps) -> Result<Vec<TypePtr>, ParquetError> {
+    columns.iter().map(|c| file_type(&c.name, &c.data_type, Repetition::OPTIONAL, timestamps)).collect()
+}
+
+/// Bytes that hold any number of so many digits, and its sign.
+fn decimal_bytes(precision: u8) -> i32 {
+    let bits = f64::from(precision) * std::f64::consts::LOG2_10 + 1.0;
+    (bits / 8.0).ceil() as i32
+}
+
+fn file_type(
+    name: &str,
+    data_type: &DataType,
+    repetition: Repetition,
+    timestamps: Timestamps,
+) -> Result<TypePtr, ParquetError> {
+    let primitive = |physical, logical: Option<LogicalType>| {
+        Type::primitive_type_builder(name, physical).with_repetition(repetition).with_logical_type(logical)
+    };
+    let group = |logical, fields| {
+        let group = Type::group_type_builder(name).with_repetition(repetition);
+        group.with_logical_type(logical).with_fields(fields).build().map(Arc::new)
+    };
+    let child = |name, of: &DataType| file_type(name, of, Repetition::OPTIONAL, timestamps);
+    let pairs = |key: &DataType, value: &DataType| {
+        let key = file_type("key", key, Repetition::REQUIRED, timestamps)?;
+        let pairs = Type::group_type_builder("key_value").with_repetition(Repetition::REPEATED);
+        let pairs = pairs.with_fields(vec![key, child("value", value)?]).build()?;
+        group(Some(LogicalType::Map), vec![Arc::new(pairs)])
+    };
+    let primitive = match &data_type.kind {
+        TypeKind::Char(_) | TypeKind::Varchar(_) => {
+            primitive(Physical::BYTE_ARRAY, Some(LogicalType::String))
+        }
+        TypeKind::Boolean => primitive(Physical::BOOLEAN, None),
+        TypeKind::TinyInt => primitive(Physical::INT32, Some(LogicalType::integer(8, true))),
+        TypeKind::SmallInt => primitive(Physical::INT32, Some(LogicalType::integer(16, true))),
+        TypeKind::Int => primitive(Physical::INT32, None),
+        TypeKind::BigInt => primitive(Physical::INT64, None),
+        TypeKind::Float => primitive(Physical::FLOAT, None),
+        TypeKind::Double => primitive(Physical::DOUBLE, None),
+        TypeKind::Binary(_) | TypeKind::Varbinary(_) => primitive(Physical::BYTE_ARRAY, None),
+        TypeKind::Date => primitive(Physical::INT32, Some(LogicalType::Date)),
+        TypeKind::Time(_) => primitive(Physical::INT32, Some(LogicalType::time(true, FileUnit::MILLIS))),
+        TypeKind::Decimal { precision, scale } => {
+            let (p, s) = (i32::from(*precision), i32::from(*scale));
+            primitive(Physical::FIXED_LEN_BYTE_ARRAY, Some(LogicalType::decimal(s, p)))
+                .with_length(decimal_bytes(*precision))
+                .with_precision(p)
+                .with_scale(s)
+        }
+        TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_) => match timestamps {
+            Timestamps::Int96 => primitive(Physical::INT96, None),
+            Timestamps::Bytes => primitive(Physical::FIXED_LEN_BYTE_ARRAY, None).with_length(INT96_BYTES),
+            Timestamps::Int64(unit) => {
+                let unit = match unit {
+                    TimeUnit::Millisecond => FileUnit::MILLIS,
+                    TimeUnit::Nanosecond => FileUnit::NANOS,
+                    TimeUnit::Second | TimeUnit::Microsecond => FileUnit::MICROS,
+                };
+                let is_instant = matches!(data_type.kind, TypeKind::TimestampLtz(_));
+                primitive(Physical::INT64, Some(LogicalType::timestamp(is_instant, unit)))
+            }
+        },
+        TypeKind::Array(item) => {
+            let list = Type::group_type_builder("list").with_repetition(Repetition::REPEATED);
+            let list = list.with_fields(vec![child("element", item)?]).build()?;
+            return group(Some(LogicalType::List), vec![Arc::new(list)]);
+        }
+        TypeKind::Map(key, value) => return pairs(key, value),
+        TypeKind::Multiset(item) => return pairs(item, &TypeKind::Int.into()),
+        TypeKind::Row(columns) => return group(None, fields(columns, timestamps)?),
+        TypeKind::Null
+        | TypeKind::Variant
+        | TypeKind::Bitmap
+        | TypeKind::IntervalYearMonth
+        | TypeKind::IntervalDayTime => {
+            return Err(ParquetError::NYI(format!("column `{name}`: a file has no type for {data_type}")));
+        }
+    };
+    primitive.build().map(Arc::new)
+}
+
+/// The columns of a table with all that is in a file of this schema; those that no type of SQL holds are left out, and returned by name.
+pub(crate) fn columns_of(schema: &SchemaDescriptor) -> Result<(Vec<Field>, Vec<String>), ParquetError> {
+    let (mut columns, mut unknown) = (Vec::new(), Vec::new());
+    for field in parquet_to_arrow_schema(schema, None)?.fields() {
+        match sql_type(field.data_type()) {
+            Some(kind) => columns.push(Field::new(field.name(), kind.into())),
+            None => unknown.push(field.name().clone()),
+        }
+    }
+    Ok((columns, unknown))
+}
+
+/// The type of SQL for values of this type.
+pub(crate) fn sql_type(arrow: &ArrowType) -> Option<TypeKind> {
+    let digits = |unit: &TimeUnit| match unit {
+        TimeUnit::Second | TimeUnit::Millisecond => 3,
+        TimeUnit::Microsecond => 6,
+        TimeUnit::Nanosecond => 9,
+    };
+    let of = |field: &arrow::datatypes::Field| sql_type(field.data_type()).map(DataType::from);
+    Some(match arrow {
+        ArrowType::Boolean => TypeKind::Boolean,
+        ArrowType::Int8 => TypeKind::TinyInt,
+        ArrowType::Int16 | ArrowType::UInt8 => TypeKind::SmallInt,
+        ArrowType::Int32 | ArrowType::UInt16 => TypeKind::Int,
+        ArrowType::Int64 | ArrowType::UInt32 => TypeKind::BigInt,
+        ArrowType::UInt64 => TypeKind::Decimal { precision: 20, scale: 0 },
+        ArrowType::Float16 | ArrowType::Float32 => TypeKind::Float,
+        ArrowType::Float64 => TypeKind::Double,
+        ArrowType::Utf8 => TypeKind::Varchar(MAX_LENGTH),
+        ArrowType::Binary | ArrowType::FixedSizeBinary(_) => TypeKind::Varbinary(MAX_LENGTH),
+        ArrowType::Date32 => TypeKind::Date,
+        ArrowType::Time32(_) | ArrowType::Time64(_) => TypeKind::Time(3),
+        ArrowType::Timestamp(unit, None) => TypeKind::Timestamp(digits(unit)),
+        ArrowType::Timestamp(unit, Some(_)) => TypeKind::TimestampLtz(digits(unit)),
+        ArrowType::Decimal128(precision, scale) => {
+            TypeKind::Decimal { precision: *precision, scale: u8::try_from(*scale).ok()? }
+        }
+        ArrowType::List(item) => TypeKind::Array(Box::new(of(item)?)),
+        ArrowType::Map(entries, _) => {
+            let ArrowType::Struct(pair) = entries.data_type() else { return None };
+            TypeKind::Map(Box::new(of(pair.first()?)?), Box::new(of(pair.get(1)?)?))
+        }
+        ArrowType::Struct(fields) => {
+            let fields = fields.iter().map(|field| Some(Field::new(field.name(), of(field)?)));
+            TypeKind::Row(fields.collect::<Option<Vec<_>>>()?)
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decimals_take_the_fewest_bytes() {
+        let bytes: Vec<i32> = [1, 2, 3, 4, 9, 10, 18, 19, 38].into_iter().map(decimal_bytes).collect();
+        assert_eq!(bytes, [1, 1, 2, 2, 4, 5, 8, 9, 16]);
+    }
+}

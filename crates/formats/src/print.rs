@@ -1,0 +1,233 @@
+//! Rows in the text form of Flink's `Row.toString`: `+I[1, a, null]`.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{Array, ArrayRef, AsArray, MapArray, RecordBatch, StringArray};
+use arrow::datatypes::{DataType as ArrowType, Field as ArrowField, Int8Type, Int32Type, Int64Type, Schema};
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::bitmap::bitmap_text;
+use streamkeeper_types::row_kind::ROW_KIND_COLUMN;
+use streamkeeper_types::schema::TypeKind;
+use streamkeeper_types::text::interval;
+use streamkeeper_types::text::number::{write_decimal_java, write_f32, write_f64, write_i64};
+use streamkeeper_types::text::time::{from_epoch, write_date, write_java_time};
+
+use crate::cells::{Cells, Column};
+
+/// Arrow has intervals as numbers and bitmaps as bytes: here they become texts.
+pub fn spelled(batch: RecordBatch, columns: &[TypeKind]) -> OperatorResult<RecordBatch> {
+    let is_spelled = |kind: &TypeKind| {
+        matches!(kind, TypeKind::IntervalDayTime | TypeKind::IntervalYearMonth | TypeKind::Bitmap)
+    };
+    if !columns.iter().any(is_spelled) {
+        return Ok(batch);
+    }
+    let (mut fields, mut arrays) = (batch.schema().fields().to_vec(), batch.columns().to_vec());
+    for (i, kind) in columns.iter().enumerate().filter(|(_, kind)| is_spelled(kind)) {
+        let texts: StringArray = match kind {
+            TypeKind::IntervalYearMonth => {
+                arrays[i].as_primitive::<Int32Type>().iter().map(|v| v.map(interval::period)).collect()
+            }
+            TypeKind::Bitmap => arrays[i].as_binary::<i32>().iter().map(|v| v.map(bitmap_text)).collect(),
+            _ => arrays[i].as_primitive::<Int64Type>().iter().map(|v| v.map(interval::duration)).collect(),
+        };
+        fields[i] = Arc::new(ArrowField::new(fields[i].name(), ArrowType::Utf8, true));
+        arrays[i] = Arc::new(texts);
+    }
+    Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), arrays)?)
+}
+
+/// Appends a line per row.
+pub fn print_batch(
+    batch: &RecordBatch,
+    columns: usize,
+    prefix: &[u8],
+    out: &mut Vec<u8>,
+) -> OperatorResult<()> {
+    let schema = batch.schema();
+    let kinds = match batch.num_columns() {
+        n if n > columns && schema.field(n - 1).name() == ROW_KIND_COLUMN => {
+            batch.column(n - 1).as_primitive_opt::<Int8Type>()
+        }
+        _ => None,
+    };
+    let cells = batch
+        .columns()
+        .iter()
+        .take(columns)
+        .map(|array| Column::new(array.as_ref()))
+        .collect::<OperatorResult<Vec<_>>>()?;
+    for row in 0..batch.num_rows() {
+        out.extend_from_slice(prefix);
+        let kind: &[u8; 2] = match kinds.map_or(0, |kinds| kinds.value(row)) {
+            0 => b"+I",
+            1 => b"-U",
+            2 => b"+U",
+            3 => b"-D",
+            other => return Err(OperatorError::fatal(format!("there is no row kind {other}"))),
+        };
+        out.extend_from_slice(kind);
+        write_row(&cells, row, out);
+        out.push(b'\n');
+    }
+    Ok(())
+}
+
+fn write_row(columns: &[Column<'_>], row: usize, out: &mut Vec<u8>) {
+    out.push(b'[');
+    for (i, column) in columns.iter().enumerate() {
+        if i > 0 {
+            out.extend_from_slice(b", ");
+        }
+        if column.is_null(row) {
+            out.extend_from_slice(b"null");
+        } else {
+            write_value(&column.cells, row, out);
+        }
+    }
+    out.push(b']');
+}
+
+/// Each value as it is printed; `None` where it is NULL.
+pub fn cell_texts(array: &ArrayRef) -> OperatorResult<Vec<Option<String>>> {
+    let column = Column::new(array.as_ref())?;
+    let text = |row: usize| {
+        let mut out = Vec::new();
+        write_value(&column.cells, row, &mut out);
+        String::from_utf8_lossy(&out).into_owned()
+    };
+    Ok((0..array.len()).map(|row| (!column.is_null(row)).then(|| text(row))).collect())
+}
+
+/// Appends a value as `Row.toString` of Flink prints it.
+fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
+    match cells {
+        Cells::Boolean(c) => out.extend_from_slice(if c.value(row) { b"true" } else { b"false" }),
+        Cells::TinyInt(c) => write_i64(i64::from(c.value(row)), out),
+        Cells::SmallInt(c) => write_i64(i64::from(c.value(row)), out),
+        Cells::Int(c) => write_i64(i64::from(c.value(row)), out),
+        Cells::BigInt(c) => write_i64(c.value(row), out),
+        Cells::Float(c) => write_f32(c.value(row), out),
+        Cells::Double(c) => write_f64(c.value(row), out),
+        Cells::Decimal(c, scale) => write_decimal_java(c.value(row), *scale, out),
+        Cells::Text(c) => out.extend_from_slice(c.value(row).as_bytes()),
+        Cells::Binary(c) => {
+            out.push(b'[');
+            for (i, byte) in c.value(row).iter().enumerate() {
+                if i > 0 {
+                    out.extend_from_slice(b", ");
+                }
+                write_i64(i64::from(*byte as i8), out);
+            }
+            out.push(b']');
+        }
+        Cells::Date(c) => write_date(i64::from(c.value(row)), out),
+        Cells::Time(c) => write_java_time(i64::from(c.value(row)) * 1_000_000, false, out),
+        Cells::Timestamp(values, per_second, zoned) => {
+            let (days, nanos) = from_epoch(values[row], *per_second);
+            write_date(days, out);
+            out.push(b'T');
+            // An `Instant` always shows its seconds, a `LocalDateTime` only when there are some.
+            write_java_time(nanos, *zoned, out);
+            if *zoned {
+                out.push(b'Z');
+            }
+        }
+        Cells::List(list, items) => {
+            let offsets = list.value_offsets();
+            out.push(b'[');
+            for (i, at) in (offsets[row] as usize..offsets[row + 1] as usize).enumerate() {
+                if i > 0 {
+                    out.extend_from_slice(b", ");
+                }
+                write_nullable(list.values().as_ref(), items, at, out);
+            }
+            out.push(b']');
+        }
+        Cells::Map(map, keys, values) => {
+            let offsets = map.value_offsets();
+            out.push(b'{');
+            for (i, at) in hash_order(map, keys, offsets[row] as usize..offsets[row + 1] as usize).enumerate()
+            {
+                if i > 0 {
+                    out.extend_from_slice(b", ");
+                }
+                write_nullable(map.keys().as_ref(), keys, at, out);
+                out.push(b'=');
+                write_nullable(map.values().as_ref(), values, at, out);
+            }
+            out.push(b'}');
+        }
+        Cells::Row(_, fields) => {
+            out.extend_from_slice(b"+I");
+            write_row(fields, row, out);
+        }
+        Cells::Null => out.extend_from_slice(b"null"),
+    }
+}
+
+/// The entries of a map in the order in which a `java.util.HashMap` is read, which is what Flink prints. Of other keys than texts, numbers
+/// and booleans they stay as they are.
+fn hash_order(map: &MapArray, keys: &Cells<'_>, entries: Range<usize>) -> impl Iterator<Item = usize> {
+    let mut buckets = 16_u32;
+    while entries.len() as u64 * 4 > u64::from(buckets) * 3 {
+        buckets *= 2;
+    }
+    let mut entries: Vec<usize> = entries.collect();
+    entries.sort_by_key(|at| {
+        let hash = match keys {
+            _ if map.keys().is_null(*at) => 0,
+            Cells::Text(keys) => {
+                let units = keys.value(*at).encode_utf16();
+                units.fold(0_u32, |hash, unit| hash.wrapping_mul(31).wrapping_add(u32::from(unit)))
+            }
+            Cells::TinyInt(keys) => i32::from(keys.value(*at)) as u32,
+            Cells::SmallInt(keys) => i32::from(keys.value(*at)) as u32,
+            Cells::Int(keys) => keys.value(*at) as u32,
+            Cells::BigInt(keys) => (keys.value(*at) ^ (keys.value(*at) >> 32)) as u32,
+            Cells::Boolean(keys) => {
+                if keys.value(*at) {
+                    1231
+                } else {
+                    1237
+                }
+            }
+            _ => 0,
+        };
+        (hash ^ (hash >> 16)) & (buckets - 1)
+    });
+    entries.into_iter()
+}
+
+fn write_nullable(array: &dyn Array, cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) {
+    if matches!(cells, Cells::Null) || array.is_null(row) {
+        out.extend_from_slice(b"null");
+    } else {
+        write_value(cells, row, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::{Int8Array, Int64Array, TimestampMillisecondArray};
+
+    use super::*;
+
+    #[test]
+    fn rows_print_with_their_kind_and_javas_timestamps() {
+        let columns: Vec<(&str, ArrayRef)> = vec![
+            ("a", Arc::new(Int64Array::from(vec![Some(1), None]))),
+            ("b", Arc::new(StringArray::from(vec![Some("x y"), Some("")]))),
+            ("t", Arc::new(TimestampMillisecondArray::from(vec![1_436_918_400_587, 1_436_918_400_000]))),
+            (ROW_KIND_COLUMN, Arc::new(Int8Array::from(vec![2, 3]))),
+        ];
+        let batch = RecordBatch::try_from_iter(columns).unwrap();
+        let mut out = Vec::new();
+        print_batch(&batch, 3, b"", &mut out).unwrap();
+        assert_eq!(
+            String::from_utf8(out).unwrap(),
+            "+U[1, x y, 2015-07-15T00:00:00.587]\n-D[null, , 2015-07-15T00:00]\n"
+        );
+    }
+}

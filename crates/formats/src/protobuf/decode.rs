@@ -1,0 +1,310 @@
+//! Messages into columns.
+//!
+//! Fields come in any order, and may come again: then the last value counts, lists go on, and messages are merged. So a message's fields are found
+//! first, and each column then takes its own.
+
+use std::ops::Range;
+
+use arrow::array::{RecordBatch, RecordBatchOptions};
+use arrow::datatypes::SchemaRef;
+use streamkeeper_dataflow::OperatorResult;
+use streamkeeper_types::schema::{Field, to_arrow_schema};
+
+use super::ProtobufOptions;
+use super::plan::{Form, Item, Plan, Scalar, Shape, Slot};
+use super::wire::{Input, Raw, SIZED};
+use crate::codec::{Decoder, Doubt, Doubts, RecordError};
+use crate::column::Column;
+
+pub(crate) struct ProtobufDecoder {
+    plan: Plan,
+    reads_defaults: bool,
+    ignores_errors: bool,
+    columns: Vec<Column>,
+    schema: SchemaRef,
+    rows: usize,
+    found: Vec<Found>,
+    skipped: u64,
+    doubts: Doubts,
+}
+
+/// A field of a message.
+#[derive(Clone)]
+struct Found {
+    /// Among the plan's members.
+    member: usize,
+    /// Later ones have higher numbers.
+    order: usize,
+    raw: Raw,
+}
+
+impl ProtobufDecoder {
+    pub(crate) fn new(options: &ProtobufOptions, columns: &[Field], projection: &[usize]) -> Self {
+        let fields: Vec<Field> = projection.iter().map(|at| columns[*at].clone()).collect();
+        Self {
+            plan: options.plan(&fields),
+            reads_defaults: options.reads_defaults,
+            ignores_errors: options.ignores_parse_errors,
+            columns: fields.iter().map(|field| Column::new(&field.data_type)).collect(),
+            schema: to_arrow_schema(&fields),
+            rows: 0,
+            found: Vec::new(),
+            skipped: 0,
+            doubts: Doubts::default(),
+        }
+    }
+}
+
+impl Decoder for ProtobufDecoder {
+    fn decode(&mut self, bytes: &[u8], _: bool, _: usize, _: usize) -> Result<usize, RecordError> {
+        self.found.clear();
+        self.found.push(Found {
+            member: 0,
+            order: 0,
+            raw: Raw { wire_type: SIZED, number: 0, bytes: 0..bytes.len() },
+        });
+        let mut reader = Reader { bytes, found: &mut self.found, reads_defaults: self.reads_defaults };
+        match reader.message(&self.plan, 0..1, &mut self.columns) {
+            Ok(()) => self.rows += 1,
+            Err(reason) => {
+                self.take_back(self.rows);
+                if !self.ignores_errors {
+                    return Err(RecordError { offset: 0, end: bytes.len(), reason });
+                }
+                self.skipped += 1;
+                self.doubts
+                    .add(Doubt::Ignored, 0, bytes.len(), || format!("{reason}; such messages are left out"));
+            }
+        }
+        Ok(bytes.len())
+    }
+
+    fn rows(&self) -> usize {
+        self.rows
+    }
+
+    fn take_back(&mut self, rows: usize) {
+        self.columns.iter_mut().for_each(|column| column.truncate(rows));
+        self.rows = rows;
+    }
+
+    fn num_bytes(&self) -> usize {
+        self.columns.iter().map(Column::num_bytes).sum()
+    }
+
+    fn finish(&mut self) -> OperatorResult<RecordBatch> {
+        let arrays = self.columns.iter_mut().map(Column::finish).collect::<Result<_, _>>()?;
+        let options = RecordBatchOptions::new().with_row_count(Some(std::mem::take(&mut self.rows)));
+        Ok(RecordBatch::try_new_with_options(self.schema.clone(), arrays, &options)?)
+    }
+
+    fn take_skipped(&mut self) -> u64 {
+        std::mem::take(&mut self.skipped)
+    }
+
+    fn take_doubts(&mut self) -> Vec<(Doubt, RecordError)> {
+        std::mem::take(&mut self.doubts.new)
+    }
+}
+
+struct Reader<'a> {
+    bytes: &'a [u8],
+    /// The fields of the messages that are being read, the innermost last. Ranges of numbers below are of these.
+    found: &'a mut Vec<Found>,
+    reads_defaults: bool,
+}
+
+impl Reader<'_> {
+    /// Finds the fields in the parts of a message, by the members that their numbers are.
+    fn find(
+        &mut self,
+        parts: Range<usize>,
+        member: impl Fn(u32) -> Option<usize>,
+    ) -> Result<Range<usize>, String> {
+        let begin = self.found.len();
+        for part in parts {
+            let mut input = Input::new(self.bytes, &self.found[part].raw.bytes);
+            while let Some((number, raw)) = input.field()? {
+                let order = self.found.len();
+                self.found.extend(member(number).map(|member| Found { member, order, raw }));
+            }
+        }
+        self.found[begin..].sort_unstable_by_key(|found| (found.member, found.order));
+        Ok(begin..self.found.len())
+    }
+
+    /// Those of one member.
+    fn of(&self, fields: &Range<usize>, member: usize) -> Range<usize> {
+        let before =
+            |member| fields.start + self.found[fields.clone()].partition_point(|found| found.member < member);
+        before(member)..before(member + 1)
+    }
+
+    /// A message that is not there has no parts.
+    fn message(&mut self, plan: &Plan, parts: Range<usize>, columns: &mut [Column]) -> Result<(), String> {
+        let is_there = !parts.is_empty();
+        let fields = self
+            .find(parts, |number| plan.members.binary_search_by_key(&number, |member| member.number).ok())?;
+        let mut members = plan.members.iter().enumerate();
+        if let Some((_, member)) =
+            members.find(|(at, member)| is_there && member.is_required && self.of(&fields, *at).is_empty())
+        {
+            return Err(format!("the required field `{}` is missing", member.name));
+        }
+        for (slot, column) in plan.columns.iter().zip(columns) {
+            let (member, mut own) = (&plan.members[slot.member], self.of(&fields, slot.member));
+            if member.choice.is_some() {
+                // What comes of another field of its `oneof` takes its place.
+                let is_rival = |found: &&Found| {
+                    found.member != slot.member && plan.members[found.member].choice == member.choice
+                };
+                let last = self.found[fields.clone()].iter().filter(is_rival).map(|found| found.order).max();
+                own.start += self.found[own.clone()].partition_point(|found| Some(found.order) < last);
+            }
+            self.column(slot, own, column).map_err(|why| format!("field `{}`: {why}", member.name))?;
+        }
+        self.found.truncate(fields.start);
+        Ok(())
+    }
+
+    fn column(&mut self, slot: &Slot, own: Range<usize>, column: &mut Column) -> Result<(), String> {
+        let reads_default = self.reads_defaults || slot.is_never_null;
+        let has_items = match (&slot.shape, &mut *column) {
+            (Shape::One(item), column) => return self.one(item, own, reads_default, column),
+            (Shape::List { item, .. }, Column::List { item: items, .. }) => {
+                let first = items.len();
+                own.into_iter().try_for_each(|at| self.items(item, at, items))?;
+                items.len() > first
+            }
+            (Shape::Map(key, value), Column::Map { key: keys, value: values, .. }) => {
+                let first = keys.len();
+                // Of a key that comes twice the last value counts.
+                if !self.entries((key, value), own.clone(), keys, values)? {
+                    keys.truncate(first);
+                    values.truncate(first);
+                    self.entries((key, value), own.rev(), keys, values)?;
+                }
+                keys.len() > first
+            }
+            _ => false,
+        };
+        if has_items || reads_default {
+            column.close_row()
+        } else {
+            column.push_null()
+        }
+        Ok(())
+    }
+
+    fn one(
+        &mut self,
+        item: &Item,
+        own: Range<usize>,
+        reads_default: bool,
+        column: &mut Column,
+    ) -> Result<(), String> {
+        match (item, &mut *column) {
+            (Item::Scalar(scalar), _) => match self.found[own].iter().rfind(|found| scalar.has(&found.raw)) {
+                Some(Found { raw, .. }) => scalar.push(raw.number, &self.bytes[raw.bytes.clone()], column)?,
+                None if reads_default => scalar.push(scalar.default.0, &scalar.default.1, column)?,
+                None => column.push_null(),
+            },
+            (Item::Message(plan), Column::Row { fields, .. }) if reads_default || !own.is_empty() => {
+                self.message(plan, own, fields)?;
+                column.close_row();
+            }
+            (Item::Message(_), _) => column.push_null(),
+        }
+        Ok(())
+    }
+
+    /// Appends what one field has of a list: an item, or many numbers.
+    fn items(&mut self, item: &Item, at: usize, items: &mut Column) -> Result<(), String> {
+        let raw = self.found[at].raw.clone();
+        match item {
+            Item::Scalar(scalar) if raw.wire_type == SIZED && scalar.wire_type != SIZED => {
+                let mut input = Input::new(self.bytes, &raw.bytes);
+                while !input.is_empty() {
+                    let raw = input.value(scalar.wire_type)?;
+                    if scalar.has(&raw) {
+                        scalar.push(raw.number, &[], items)?;
+                    }
+                }
+                Ok(())
+            }
+            Item::Scalar(scalar) if !scalar.has(&raw) => Ok(()),
+            Item::Message(_) if raw.wire_type != SIZED => Ok(()),
+            item => self.one(item, at..at + 1, true, items),
+        }
+    }
+
+    /// Appends those entries of a map whose keys have not come before. False: some have.
+    fn entries(
+        &mut self,
+        (key, value): (&Item, &Item),
+        entries: impl Iterator<Item = usize>,
+        keys: &mut Column,
+        values: &mut Column,
+    ) -> Result<bool, String> {
+        let (first, mut are_new) = (keys.len(), true);
+        for at in entries {
+            let fields = self.find(at..at + 1, |number| Some(number as usize))?;
+            self.one(key, self.of(&fields, 1), true, keys)?;
+            if keys.repeats_since(first) {
+                keys.truncate(keys.len() - 1);
+                are_new = false;
+            } else {
+                self.one(value, self.of(&fields, 2), true, values)?;
+            }
+            self.found.truncate(fields.start);
+        }
+        Ok(are_new)
+    }
+}
+
+impl Scalar {
+    /// Whether it is one of its values. Others are passed over, as fields that are not known.
+    fn has(&self, raw: &Raw) -> bool {
+        let is_known = match &self.form {
+            Form::Enum { names, is_closed: true } => {
+                names.iter().any(|(number, _)| *number == raw.number as i32)
+            }
+            _ => true,
+        };
+        raw.wire_type == self.wire_type && is_known
+    }
+
+    fn push(&self, number: u64, bytes: &[u8], column: &mut Column) -> Result<(), String> {
+        let whole = match (&self.form, &mut *column) {
+            (Form::Text { is_checked }, Column::Text(texts)) => {
+                match std::str::from_utf8(bytes) {
+                    Ok(_) => texts.push(bytes),
+                    Err(_) if *is_checked => return Err("it is not UTF-8".into()),
+                    Err(_) => texts.push(String::from_utf8_lossy(bytes).as_bytes()),
+                }
+                return Ok(());
+            }
+            (Form::Enum { names, .. }, Column::Text(texts)) => {
+                let name = names.iter().find(|(known, _)| *known == number as i32);
+                texts.push(name.map_or("UNRECOGNIZED", |(_, name)| name).as_bytes());
+                return Ok(());
+            }
+            (Form::Bytes | Form::Bool | Form::Float | Form::Double, column) => {
+                match column {
+                    Column::Binary(column) => column.push(bytes),
+                    Column::Boolean(column) => column.values.push(number != 0),
+                    Column::Float(column) => column.values.push(f32::from_bits(number as u32)),
+                    Column::Double(column) => column.values.push(f64::from_bits(number)),
+                    other => other.push_null(),
+                }
+                return Ok(());
+            }
+            (Form::Long, _) => number as i64,
+            (Form::Unsigned, Column::BigInt(_)) => (number as u32).into(),
+            (Form::ZigZag, _) => (number >> 1) as i64 ^ -((number & 1) as i64),
+            // As in Java, an INT has the bits of a number without a sign.
+            _ => (number as i32).into(),
+        };
+        if column.push_integer(whole) { Ok(()) } else { Err(format!("{whole} does not fit its column")) }
+    }
+}

@@ -1,0 +1,196 @@
+//! Rows as messages, with the bytes that Java writes: fields in the order of their numbers, and no defaults where they are not told from nothing.
+
+use arrow::array::{Array, RecordBatch};
+use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
+use streamkeeper_types::schema::Field;
+
+use super::ProtobufOptions;
+use super::plan::{Form, Item, Plan, Scalar, Shape, Slot};
+use super::wire::{write_sized, write_tag, write_value, zigzag};
+use crate::cells::{Cells, Column};
+use crate::codec::Encoder;
+
+pub(crate) struct ProtobufEncoder {
+    plan: Plan,
+    null_text: String,
+}
+
+impl ProtobufEncoder {
+    pub(crate) fn new(options: &ProtobufOptions, columns: &[Field]) -> Self {
+        Self { plan: options.plan(columns), null_text: options.null_text.clone() }
+    }
+}
+
+impl Encoder for ProtobufEncoder {
+    fn encode_rows(
+        &mut self,
+        batch: &RecordBatch,
+        out: &mut Vec<u8>,
+        ends: &mut Vec<usize>,
+    ) -> OperatorResult<()> {
+        let columns =
+            batch.columns().iter().take(self.plan.columns.len()).map(|array| Column::new(array.as_ref()));
+        let columns = columns.collect::<OperatorResult<Vec<_>>>()?;
+        for row in 0..batch.num_rows() {
+            self.message(&self.plan, &columns, row, out)
+                .map_err(|why| OperatorError::fatal(format!("format 'protobuf': {why}")))?;
+            ends.push(out.len());
+            out.push(b'\n');
+        }
+        Ok(())
+    }
+}
+
+impl ProtobufEncoder {
+    fn message(
+        &self,
+        plan: &Plan,
+        columns: &[Column<'_>],
+        row: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        // The members that have a value, from this column on.
+        let given = |first: usize| {
+            let given =
+                plan.columns.iter().zip(columns).skip(first).filter(|(_, column)| !column.is_null(row));
+            given.map(|(slot, _)| slot.member)
+        };
+        let mut members = plan.members.iter().enumerate();
+        if let Some((_, member)) =
+            members.find(|(at, member)| member.is_required && !given(0).any(|member| member == *at))
+        {
+            return Err(format!("the required field `{}` has no value", member.name));
+        }
+        for at in plan.in_order.iter().copied().filter(|at| !columns[*at].is_null(row)) {
+            let (slot, member) = (&plan.columns[at], &plan.members[plan.columns[at].member]);
+            // Of a `oneof` the last column counts.
+            if member.choice.is_none()
+                || !given(at + 1).any(|later| plan.members[later].choice == member.choice)
+            {
+                self.field(slot, member.number, &columns[at].cells, row, out)
+                    .map_err(|why| format!("field `{}`: {why}", member.name))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn field(
+        &self,
+        slot: &Slot,
+        number: u32,
+        cells: &Cells<'_>,
+        row: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        let of_row = |offsets: &[i32]| offsets[row] as usize..offsets[row + 1] as usize;
+        let place = |array: &dyn Array, at: usize| (!array.is_null(at)).then_some(at);
+        match (&slot.shape, cells) {
+            (Shape::One(Item::Scalar(scalar)), _) if !slot.has_presence => {
+                let value = self.value(scalar, cells, Some(row))?;
+                if value != (0, &[]) {
+                    write_tag(number, scalar.wire_type, out);
+                    write_value(scalar.wire_type, value, out);
+                }
+                Ok(())
+            }
+            (Shape::One(item), _) => self.item(item, number, cells, Some(row), out),
+            (Shape::List { item, is_packed }, Cells::List(list, items)) => {
+                let mut places = of_row(list.value_offsets()).map(|at| place(list.values(), at));
+                match item {
+                    Item::Scalar(scalar) if *is_packed && places.len() > 0 => {
+                        write_sized(number, out, |out| {
+                            places.try_for_each(|at| {
+                                self.value(scalar, items, at)
+                                    .map(|value| write_value(scalar.wire_type, value, out))
+                            })
+                        })
+                    }
+                    item => places.try_for_each(|at| self.item(item, number, items, at, out)),
+                }
+            }
+            (Shape::Map(key, value), Cells::Map(map, keys, values)) => of_row(map.value_offsets())
+                .try_for_each(|at| {
+                    write_sized(number, out, |out| {
+                        self.item(key, 1, keys, place(map.keys(), at), out)?;
+                        self.item(value, 2, values, place(map.values(), at), out)
+                    })
+                }),
+            _ => Err(no_form()),
+        }
+    }
+
+    /// A field with the value at this place. A NULL in an array or a map, which has none, becomes the default.
+    fn item(
+        &self,
+        item: &Item,
+        number: u32,
+        cells: &Cells<'_>,
+        at: Option<usize>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        match (item, cells) {
+            (Item::Scalar(scalar), _) => {
+                write_tag(number, scalar.wire_type, out);
+                self.value(scalar, cells, at).map(|value| write_value(scalar.wire_type, value, out))
+            }
+            (Item::Message(plan), Cells::Row(_, fields)) => {
+                write_sized(number, out, |out| at.map_or(Ok(()), |at| self.message(plan, fields, at, out)))
+            }
+            _ => Err(no_form()),
+        }
+    }
+
+    /// As it is written: a number, or else bytes.
+    fn value<'a>(
+        &'a self,
+        scalar: &'a Scalar,
+        cells: &'a Cells<'_>,
+        at: Option<usize>,
+    ) -> Result<(u64, &'a [u8]), String> {
+        let Some(at) = at else {
+            let is_text = matches!(scalar.form, Form::Text { .. });
+            return Ok((scalar.default.0, if is_text { self.null_text.as_bytes() } else { &[] }));
+        };
+        let whole: i64 = match (cells, &scalar.form) {
+            (Cells::Text(c), Form::Enum { names, .. }) => {
+                return Ok((of_enum(names, names.iter().find(|(_, name)| name == c.value(at))), &[]));
+            }
+            (Cells::Text(c), _) => return Ok((0, c.value(at).as_bytes())),
+            (Cells::Binary(c), _) => return Ok((0, c.value(at))),
+            (Cells::Float(c), _) => return Ok((c.value(at).to_bits().into(), &[])),
+            (Cells::Double(c), _) => return Ok((c.value(at).to_bits(), &[])),
+            (Cells::Boolean(c), _) => c.value(at).into(),
+            (Cells::TinyInt(c), _) => c.value(at).into(),
+            (Cells::SmallInt(c), _) => c.value(at).into(),
+            (Cells::Int(c), Form::Unsigned) => (c.value(at) as u32).into(),
+            (Cells::Int(c), _) => c.value(at).into(),
+            (Cells::BigInt(c), _) => c.value(at),
+            _ => return Err(no_form()),
+        };
+        let number = match &scalar.form {
+            Form::Enum { names, .. } => {
+                of_enum(names, names.iter().find(|(number, _)| i64::from(*number) == whole))
+            }
+            Form::ZigZag => zigzag(whole),
+            Form::Int if i32::try_from(whole).is_err() => return Err(format!("{whole} does not fit")),
+            Form::Unsigned if u32::try_from(whole).is_err() => return Err(format!("{whole} does not fit")),
+            _ => whole as u64,
+        };
+        Ok((number, &[]))
+    }
+}
+
+fn of_enum(names: &[(i32, String)], found: Option<&(i32, String)>) -> u64 {
+    let first = || {
+        names.first().inspect(|(_, name)| {
+            notice::warn(format_args!(
+                "format 'protobuf': a value that its enum does not have is written as {name}, as in Flink"
+            ));
+        })
+    };
+    found.or_else(first).map_or(0, |(number, _)| i64::from(*number) as u64)
+}
+
+fn no_form() -> String {
+    "its column has another type".to_owned()
+}

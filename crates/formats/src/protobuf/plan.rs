@@ -1,0 +1,199 @@
+//! Which field of a message each column is, and whether their types go together, as in Flink.
+
+use protox::prost_reflect::{
+    Cardinality, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, Syntax, Value,
+};
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
+
+use super::wire::{self, FIXED32, FIXED64, SIZED, VARINT};
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// All that the message has, by their numbers.
+    pub(super) members: Vec<Member>,
+    pub(super) columns: Vec<Slot>,
+    /// The places of the columns, in the order of their fields' numbers.
+    pub(super) in_order: Vec<usize>,
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) number: u32,
+    pub(super) name: String,
+    pub(super) is_required: bool,
+    /// Of which `oneof` it is.
+    pub(super) choice: Option<i32>,
+}
+
+#[derive(Debug)]
+pub(super) struct Slot {
+    /// Among the members.
+    pub(super) member: usize,
+    pub(super) shape: Shape,
+    /// That it is not there is told from its default. Otherwise a default is not written.
+    pub(super) has_presence: bool,
+    /// It is read as its default if it is not there, whatever the options say.
+    pub(super) is_never_null: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum Shape {
+    One(Item),
+    List { item: Item, is_packed: bool },
+    Map(Item, Item),
+}
+
+#[derive(Debug)]
+pub(super) enum Item {
+    Scalar(Scalar),
+    Message(Plan),
+}
+
+#[derive(Debug)]
+pub(super) struct Scalar {
+    pub(super) form: Form,
+    pub(super) wire_type: u8,
+    /// As it is written: a number, or else bytes.
+    pub(super) default: (u64, Vec<u8>),
+}
+
+#[derive(Debug)]
+pub(super) enum Form {
+    Bool,
+    /// Of 32 bits with and without a sign, and of 64.
+    Int,
+    Unsigned,
+    Long,
+    ZigZag,
+    Float,
+    Double,
+    /// In proto2 it need not be UTF-8.
+    Text {
+        is_checked: bool,
+    },
+    Bytes,
+    /// In proto2 a number without a name is as if the field were not there.
+    Enum {
+        names: Vec<(i32, String)>,
+        is_closed: bool,
+    },
+}
+
+impl Plan {
+    /// # Errors
+    /// Which column does not fit.
+    pub(super) fn new(message: &MessageDescriptor, columns: &[Field]) -> Result<Self, String> {
+        let mut fields: Vec<FieldDescriptor> = message.fields().collect();
+        fields.sort_by_key(FieldDescriptor::number);
+        let slot = |column: &Field| {
+            let Some(member) = fields.iter().position(|field| field.name() == column.name) else {
+                let names: Vec<&str> = fields.iter().map(FieldDescriptor::name).collect();
+                return Err(format!(
+                    "message {} has no field `{}`; it has {}",
+                    message.full_name(),
+                    column.name,
+                    names.join(", ")
+                ));
+            };
+            let field = &fields[member];
+            let shape = shape(field, &column.data_type)?;
+            let is_never_null = message.parent_file().syntax() == Syntax::Proto3
+                && matches!(shape, Shape::One(Item::Scalar(_)));
+            Ok(Slot { member, shape, has_presence: field.supports_presence(), is_never_null })
+        };
+        let columns: Vec<Slot> = columns.iter().map(slot).collect::<Result<_, _>>()?;
+        let mut in_order: Vec<usize> = (0..columns.len()).collect();
+        in_order.sort_by_key(|at| columns[*at].member);
+        let member = |field: &FieldDescriptor| Member {
+            number: field.number(),
+            name: field.name().to_owned(),
+            is_required: field.cardinality() == Cardinality::Required,
+            choice: field.field_descriptor_proto().oneof_index,
+        };
+        Ok(Self { members: fields.iter().map(member).collect(), columns, in_order })
+    }
+}
+
+fn shape(field: &FieldDescriptor, data_type: &DataType) -> Result<Shape, String> {
+    let name = field.full_name();
+    match (&data_type.kind, field.kind()) {
+        _ if field.is_group() => Err(format!("field {name} is a group, which is not supported")),
+        (TypeKind::Map(key, value), Kind::Message(entry)) if field.is_map() => Ok(Shape::Map(
+            item(&entry.map_entry_key_field(), key)?,
+            item(&entry.map_entry_value_field(), value)?,
+        )),
+        _ if field.is_map() => Err(format!("field {name} is read as MAP, and not as {data_type}")),
+        (TypeKind::Array(of), _) if field.is_list() => {
+            Ok(Shape::List { item: item(field, of)?, is_packed: is_packed(field) })
+        }
+        _ if field.is_list() => Err(format!("field {name} is read as ARRAY, and not as {data_type}")),
+        _ => item(field, data_type).map(Shape::One),
+    }
+}
+
+/// The descriptor's own answer does not know of an option in a `.proto` file.
+fn is_packed(field: &FieldDescriptor) -> bool {
+    let options = field.options();
+    let given = options.get_field_by_name("packed").filter(|_| options.has_field_by_name("packed"));
+    given.and_then(|given| given.as_bool()).unwrap_or_else(|| field.is_packed())
+}
+
+fn item(field: &FieldDescriptor, data_type: &DataType) -> Result<Item, String> {
+    let kind = &data_type.kind;
+    let is_text = matches!(kind, TypeKind::Varchar(_) | TypeKind::Char(_));
+    let is_whole = matches!(kind, TypeKind::TinyInt | TypeKind::SmallInt | TypeKind::Int | TypeKind::BigInt);
+    let int = (matches!(kind, TypeKind::Int | TypeKind::BigInt), "INT");
+    let long = (*kind == TypeKind::BigInt, "BIGINT");
+    let is_checked = field.parent_file().syntax() == Syntax::Proto3;
+    let (form, wire_type, (fits, expected)) = match field.kind() {
+        Kind::Message(message) => match kind {
+            TypeKind::Row(fields) => return Plan::new(&message, fields).map(Item::Message),
+            _ => (Form::Bytes, SIZED, (false, "ROW")),
+        },
+        Kind::Bool => (Form::Bool, VARINT, (*kind == TypeKind::Boolean, "BOOLEAN")),
+        Kind::Int32 => (Form::Int, VARINT, int),
+        Kind::Sfixed32 => (Form::Int, FIXED32, int),
+        Kind::Uint32 => (Form::Unsigned, VARINT, int),
+        Kind::Fixed32 => (Form::Unsigned, FIXED32, int),
+        Kind::Sint32 => (Form::ZigZag, VARINT, (*kind == TypeKind::Int, "INT")),
+        Kind::Sint64 => (Form::ZigZag, VARINT, long),
+        Kind::Int64 | Kind::Uint64 => (Form::Long, VARINT, long),
+        Kind::Fixed64 | Kind::Sfixed64 => (Form::Long, FIXED64, long),
+        Kind::Float => (Form::Float, FIXED32, (*kind == TypeKind::Float, "FLOAT")),
+        Kind::Double => (Form::Double, FIXED64, (*kind == TypeKind::Double, "DOUBLE")),
+        Kind::String => (Form::Text { is_checked }, SIZED, (is_text, "STRING")),
+        Kind::Bytes => {
+            (Form::Bytes, SIZED, (matches!(kind, TypeKind::Varbinary(_) | TypeKind::Binary(_)), "BYTES"))
+        }
+        Kind::Enum(of) => (enumeration(&of), VARINT, (is_text || is_whole, "STRING or INT")),
+    };
+    if !fits {
+        return Err(format!("field {} is read as {expected}, and not as {data_type}", field.full_name()));
+    }
+    let default = if field.is_list() {
+        Value::default_value(&field.kind())
+    } else {
+        Value::default_value_for_field(field)
+    };
+    let signed =
+        |number: i64| if matches!(form, Form::ZigZag) { wire::zigzag(number) } else { number as u64 };
+    let default = match default {
+        Value::Bool(value) => (value.into(), Vec::new()),
+        Value::I32(number) | Value::EnumNumber(number) => (signed(number.into()), Vec::new()),
+        Value::I64(number) => (signed(number), Vec::new()),
+        Value::U32(number) => (number.into(), Vec::new()),
+        Value::U64(number) => (number, Vec::new()),
+        Value::F32(number) => (number.to_bits().into(), Vec::new()),
+        Value::F64(number) => (number.to_bits(), Vec::new()),
+        Value::String(text) => (0, text.into_bytes()),
+        Value::Bytes(bytes) => (0, bytes.to_vec()),
+        Value::Message(_) | Value::List(_) | Value::Map(_) => (0, Vec::new()),
+    };
+    Ok(Item::Scalar(Scalar { form, wire_type, default }))
+}
+
+fn enumeration(of: &EnumDescriptor) -> Form {
+    let names =
+        of.enum_descriptor_proto().value.iter().map(|value| (value.number(), value.name().to_owned()));
+    Form::Enum { names: names.collect(), is_closed: of.parent_file().syntax() == Syntax::Proto2 }
+}

@@ -1,0 +1,189 @@
+//! The definition of a table's messages: of a `.proto` file with what it imports, of its text, or of a descriptor set.
+
+use std::cell::Cell;
+use std::io::{self, Read};
+use std::path::{Component, Path, PathBuf};
+
+use protox::file::{ChainFileResolver, File, FileResolver, GoogleFileResolver};
+use protox::prost_reflect::{DescriptorPool, MessageDescriptor};
+use streamkeeper_types::ConnectorError;
+
+use crate::options::Options;
+
+const MAX_FILE_BYTES: u64 = 16 << 20;
+/// Imports and braces within each other are followed by recursion.
+const MAX_FILES: usize = 200;
+const MAX_DEPTH: usize = 32;
+/// Of the definition that an option has itself.
+const GIVEN: &str = "schema.proto";
+
+pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, ConnectorError> {
+    let (prefix, name) = (options.prefix(), options.get("message-class-name"));
+    let (pool, root) = match (options.path("schema-file"), options.get("schema")) {
+        (Some(path), None) => of_file(&path).map_err(|why| {
+            ConnectorError::invalid(format!("'{prefix}schema-file' {}: {why}", path.display()))
+        })?,
+        (None, Some(text)) => {
+            let pool = compile(GIVEN, text.to_owned(), Vec::new());
+            (
+                pool.map_err(|why| ConnectorError::invalid(format!("'{prefix}schema': {why}")))?,
+                Some(GIVEN.to_owned()),
+            )
+        }
+        (Some(_), Some(_)) => {
+            return Err(ConnectorError::invalid(format!(
+                "give '{prefix}schema-file' or '{prefix}schema', not both"
+            )));
+        }
+        (None, None) => {
+            return Err(ConnectorError::invalid(format!(
+                "format 'protobuf' loads no class{}, and needs the definition that it was made of. Add '{prefix}schema-file' = 'order.proto' (or a \
+                 descriptor set, of `protoc --include_imports --descriptor_set_out`), or the file's text as '{prefix}schema'",
+                name.map(|name| format!(" {name}")).unwrap_or_default()
+            )));
+        }
+    };
+    let is_own = |message: &MessageDescriptor| match &root {
+        Some(root) => message.parent_file().name() == root,
+        None => message.package_name() != "google.protobuf",
+    };
+    let own = || pool.all_messages().filter(|message| is_own(message) && !message.is_map_entry());
+    let found: Vec<MessageDescriptor> = match name.map(|name| (name, pool.get_message_by_name(name))) {
+        Some((_, Some(message))) => vec![message],
+        Some((name, None)) => pool.all_messages().filter(|message| is_class(message, name)).collect(),
+        None => own().filter(|message| message.parent_message().is_none()).collect(),
+    };
+    <[_; 1]>::try_from(found).map(|[message]| message).map_err(|_| {
+        let names: Vec<String> = own().take(50).map(|message| message.full_name().to_owned()).collect();
+        let given = name.map(|name| format!(", and not {name}")).unwrap_or_default();
+        ConnectorError::invalid(format!(
+            "'{prefix}message-class-name' is to be one of the definition's messages{given}: {}",
+            names.join(", ")
+        ))
+    })
+}
+
+/// Whether Java has the message as this class: in its package, or there in a class of the file, whose name may be any.
+fn is_class(message: &MessageDescriptor, class: &str) -> bool {
+    let file = message.parent_file();
+    let options = file.file_descriptor_proto().options.as_ref();
+    let package = options.and_then(|options| options.java_package.as_deref()).unwrap_or(file.package_name());
+    let within = |name: &'_ str, package: &str| match package {
+        "" => Some(name.to_owned()),
+        _ => Some(name.strip_prefix(package)?.strip_prefix('.')?.to_owned()),
+    };
+    let (Some(class), Some(name)) =
+        (within(&class.replace('$', "."), package), within(message.full_name(), file.package_name()))
+    else {
+        return false;
+    };
+    let is_outer = |outer: &str| !file.messages().any(|message| message.name() == outer);
+    class == name || class.split_once('.').is_some_and(|(outer, rest)| rest == name && is_outer(outer))
+}
+
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    if !path.metadata()?.is_file() {
+        return Err(io::Error::other("it is no file"));
+    }
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it has more than {} MiB", MAX_FILE_BYTES >> 20)));
+    }
+    Ok(bytes)
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    streamkeeper_text::read(&read(path)?[..], MAX_FILE_BYTES)
+}
+
+/// With the name of the file in it, unless it is a set.
+fn of_file(path: &Path) -> Result<(DescriptorPool, Option<String>), String> {
+    if path.extension().is_none_or(|extension| extension != "proto") {
+        let pool = DescriptorPool::decode(&read(path).map_err(|e| e.to_string())?[..]);
+        let why = |e| {
+            format!(
+                "it is no whole descriptor set, as `protoc --include_imports --descriptor_set_out` writes: {e}"
+            )
+        };
+        return Ok((pool.map_err(why)?, None));
+    }
+    let text = read_text(path).map_err(|e| e.to_string())?;
+    let whole = std::path::absolute(path).map_err(|e| e.to_string())?;
+    let name = whole.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    // Imports are named from the root of a project, which is one of the directories above.
+    let directories = whole.ancestors().skip(1).map(Path::to_owned).collect();
+    Ok((compile(&name, text, directories)?, Some(name)))
+}
+
+fn compile(name: &str, text: String, directories: Vec<PathBuf>) -> Result<DescriptorPool, String> {
+    let mut files = ChainFileResolver::new();
+    files.add(GoogleFileResolver::new());
+    files.add(Files { first: (name.to_owned(), text), directories, count: Cell::new(0) });
+    let mut compiler = protox::Compiler::with_file_resolver(files);
+    // Only this form of an error has its line.
+    compiler
+        .open_file(name)
+        .map_err(|e| if e.file().is_some() { format!("{e:?}") } else { e.to_string() })?;
+    Ok(compiler.descriptor_pool())
+}
+
+struct Files {
+    /// Its name and its text.
+    first: (String, String),
+    directories: Vec<PathBuf>,
+    count: Cell<usize>,
+}
+
+impl FileResolver for Files {
+    fn open_file(&self, name: &str) -> Result<File, protox::Error> {
+        let wrong = |why: String| protox::Error::new(io::Error::other(format!("{name}: {why}")));
+        if self.count.replace(self.count.get() + 1) >= MAX_FILES {
+            return Err(wrong(format!("more than {MAX_FILES} files are imported")));
+        }
+        let text = if name == self.first.0 {
+            self.first.1.clone()
+        } else {
+            let is_below = name.ends_with(".proto")
+                && Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
+            let mut paths =
+                self.directories.iter().filter(|_| is_below).map(|directory| directory.join(name));
+            let path = paths.find(|path| path.exists()).ok_or_else(|| protox::Error::file_not_found(name))?;
+            read_text(&path).map_err(|e| wrong(e.to_string()))?
+        };
+        if depth(&text) > MAX_DEPTH {
+            return Err(wrong(format!("it has more than {MAX_DEPTH} braces within each other")));
+        }
+        File::from_source(name, &text)
+    }
+}
+
+/// Of the braces and brackets that are not in comments or texts.
+fn depth(text: &str) -> usize {
+    let (mut rest, mut depth, mut most) = (text.as_bytes(), 0usize, 0);
+    while let Some((first, behind)) = rest.split_first() {
+        let after = |end: &[u8]| {
+            memchr::memmem::find(&behind[1..], end).map_or(&[][..], |at| &behind[1 + at + end.len()..])
+        };
+        rest = match (first, behind.first()) {
+            (b'/', Some(b'/')) => after(b"\n"),
+            (b'/', Some(b'*')) => after(b"*/"),
+            (b'"' | b'\'', _) => {
+                let mut is_escaped = false;
+                let end = behind.iter().position(|byte| {
+                    let ends = (byte == first && !is_escaped) || *byte == b'\n';
+                    is_escaped = *byte == b'\\' && !is_escaped;
+                    ends
+                });
+                end.map_or(&[][..], |end| &behind[end + 1..])
+            }
+            _ => {
+                depth = (depth + usize::from(b"{<[".contains(first)))
+                    .saturating_sub(b"}>]".contains(first).into());
+                behind
+            }
+        };
+        most = most.max(depth);
+    }
+    most
+}

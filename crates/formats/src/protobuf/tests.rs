@@ -1,0 +1,114 @@
+//! What no library writes, and what is wrong. `protobuf_tables.py` compares all types with Google's library.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use super::*;
+use crate::codec::{Decoder, Encoder};
+use crate::json::{JsonEncoder, JsonOptions};
+
+const SCHEMA: &str = r#"
+    syntax = "proto3"; package shop; option java_package = "com.acme"; // {{{
+    message Order {
+        message Line { int32 a = 1; int32 b = 2; }
+        int32 id = 1; repeated sint32 steps = 2; Line line = 3; map<string, int32> tags = 4;
+        oneof who { string name = 5; int32 code = 6; }
+    }
+    message Line { int32 id = 1; }"#;
+
+fn options(given: &[(&str, &str)]) -> Result<ProtobufOptions, String> {
+    let given: BTreeMap<String, String> =
+        given.iter().map(|(name, value)| (format!("protobuf.{name}"), (*value).to_owned())).collect();
+    ProtobufOptions::from_options(&Options::new("t", "kafka", &given)).map_err(|e| e.to_string())
+}
+
+fn order() -> ProtobufOptions {
+    options(&[("schema", SCHEMA), ("message-class-name", "shop.Order")]).expect("a definition")
+}
+
+fn columns() -> Vec<Field> {
+    let int = || DataType::from(TypeKind::Int);
+    let types = [
+        ("id", int()),
+        ("steps", TypeKind::Array(int().into()).into()),
+        ("line", TypeKind::Row(vec![Field::new("a", int()), Field::new("b", int())]).into()),
+        ("tags", TypeKind::Map(DataType::string().into(), int().into()).into()),
+        ("name", DataType::string()),
+    ];
+    types.map(|(name, data_type)| Field::new(name, data_type)).to_vec()
+}
+
+fn decoder() -> ProtobufDecoder {
+    ProtobufDecoder::new(&order(), &columns(), &[0, 1, 2, 3, 4])
+}
+
+#[test]
+fn fields_that_come_again_are_merged() {
+    let message: &[&[u8]] = &[
+        b"\x08\x01\x10\x01\x1a\x02\x08\x07\x2a\x01x\x22\x05\x0a\x01k\x10\x01",
+        // A group and a field that are not known, and an id of another type.
+        b"\x3b\x08\x09\x3c\x40\x01",
+        b"\x08\x02\x12\x02\x02\x03\x1a\x02\x10\x08\x30\x01\x22\x05\x0a\x01k\x10\x02\x0a\x00",
+    ];
+    let (mut decoder, mut text) = (decoder(), Vec::new());
+    for message in [&message.concat()[..], b""] {
+        decoder.decode(message, true, message.len(), usize::MAX).expect("a message");
+    }
+    JsonEncoder::new(JsonOptions::default(), &columns())
+        .encode(&decoder.finish().expect("rows"), &mut text)
+        .expect("JSON");
+    let expected = "{\"id\":2,\"steps\":[-1,1,-2],\"line\":{\"a\":7,\"b\":8},\"tags\":{\"k\":2},\"name\":\"\"}\n\
+                    {\"id\":0,\"steps\":null,\"line\":null,\"tags\":null,\"name\":\"\"}\n";
+    assert_eq!(String::from_utf8_lossy(&text), expected);
+}
+
+#[test]
+fn a_message_is_found_by_its_class() {
+    for (class, expected) in [
+        ("com.acme.Order", "shop.Order"),
+        ("com.acme.ShopProto$Order", "shop.Order"),
+        ("com.acme.Order$Line", "shop.Order.Line"),
+        ("com.acme.ShopProto.Line", "shop.Line"),
+    ] {
+        let found = options(&[("schema", SCHEMA), ("message-class-name", class)]).expect(class);
+        assert_eq!(found.message.full_name(), expected);
+    }
+}
+
+#[test]
+fn what_is_missing_or_wrong_is_said() {
+    let deep = "message A {".repeat(100_000);
+    let cases: [(&[(&str, &str)], &str); 6] = [
+        (
+            &[("message-class-name", "com.acme.Order")],
+            "loads no class com.acme.Order, and needs the definition that it was made of. Add 'protobuf.schema-file'",
+        ),
+        (&[("schema", SCHEMA)], "one of the definition's messages: shop.Order, "),
+        (&[("schema", "message A {\n int32 = 1; }")], "schema.proto:2:"),
+        (&[("schema", "import \"other.proto\";")], "'other.proto' not found"),
+        (&[("schema", &deep)], "more than 32 braces"),
+        (&[("schema-file", "Cargo.toml")], "no whole descriptor set"),
+    ];
+    for (given, said) in cases {
+        let error = options(given).expect_err(said);
+        assert!(error.contains(said), "{error}");
+    }
+    for (name, said) in [
+        ("ID", "has no field `ID`; it has id, steps"),
+        ("id", "shop.Order.id is read as INT, and not as STRING"),
+    ] {
+        let error = order().check(&[Field::new(name, DataType::string())]).expect_err(said).to_string();
+        assert!(error.contains(said), "{error}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn any_bytes_are_a_row_or_none(messages in prop::collection::vec(prop::collection::vec(prop::sample::select(&b"\0\x01\x02\x04\x08\x0a\x10\x12\x1a\x22\x2a\x30\xff"[..]), 0..12), 40)) {
+        let mut decoder = decoder();
+        let rows = messages.iter().filter(|message| decoder.decode(message, true, message.len(), usize::MAX).is_ok()).count();
+        prop_assert_eq!(decoder.finish().expect("whole rows").num_rows(), rows);
+    }
+}

@@ -1,0 +1,431 @@
+//! Which types a text can have without loss, and the one that all texts of a column have in common.
+//!
+//! Invariant: a text has a type only if the formats read it as that type and nothing of it is lost. An id with a leading zero or with
+//! twenty digits, a 30th of February, a fraction of more digits than a double holds: none of them is a number or a date.
+
+use streamkeeper_types::schema::{DataType, TypeKind};
+use streamkeeper_types::text::number::trim;
+use streamkeeper_types::text::time::{TimestampFormat, parse_date, parse_timestamp, write_date};
+use streamkeeper_types::text::written::{self, DateOrder, Unit, Written};
+
+use crate::column::Column;
+
+/// A set of types, one bit each.
+type Types = u16;
+
+const BOOLEAN: Types = 1;
+const BIGINT: Types = 1 << 1;
+const DOUBLE: Types = 1 << 2;
+const DECIMAL: Types = 1 << 3;
+const DATE: Types = 1 << 4;
+/// With a blank between date and time, as SQL writes it.
+const TIMESTAMP: Types = 1 << 5;
+const TIMESTAMP_LTZ: Types = 1 << 6;
+/// With a `T` between them.
+const ISO_TIMESTAMP: Types = 1 << 7;
+const ISO_TIMESTAMP_LTZ: Types = 1 << 8;
+
+/// So many digits are the same after a way through a double.
+const DOUBLE_DIGITS: usize = 15;
+const MAX_PRECISION: usize = 38;
+
+/// Where a text stands: JSON says whether it is a number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place {
+    /// A field of a CSV record may be of any type.
+    Csv,
+    /// A JSON string may be a date or a time.
+    JsonString,
+    /// A JSON number.
+    JsonNumber,
+}
+
+/// How the times of a JSON text are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Times {
+    /// All in one of the forms of Flink.
+    As(TimestampFormat),
+    /// Each in its own, or with an offset.
+    Any,
+}
+
+/// What the texts of a column have in common.
+#[derive(Debug, Clone)]
+pub(crate) struct Seen {
+    types: Types,
+    /// The same if times are read in any form.
+    any_form: Types,
+    any: bool,
+    /// What its numbers count. Those of two currencies have no sum.
+    unit: Option<Unit>,
+    /// Most digits before and after the point of a number, and after that of a time.
+    whole: usize,
+    scale: usize,
+    fraction: usize,
+}
+
+impl Default for Seen {
+    fn default() -> Self {
+        Self {
+            types: Types::MAX,
+            any_form: Types::MAX,
+            any: false,
+            unit: None,
+            whole: 0,
+            scale: 0,
+            fraction: 0,
+        }
+    }
+}
+
+impl Seen {
+    pub(crate) fn add(&mut self, text: &[u8], place: Place) {
+        self.any = true;
+        if self.any_form != 0 {
+            let found = if place == Place::JsonString { written_time(text, DateOrder::Ymd) } else { None };
+            let found = found.unwrap_or_default();
+            self.any_form &= found.types;
+            self.fraction = self.fraction.max(found.fraction);
+        }
+        if self.types == 0 {
+            return;
+        }
+        let found = types_of(text);
+        self.types &= found.types
+            & match place {
+                Place::Csv => !(ISO_TIMESTAMP | ISO_TIMESTAMP_LTZ),
+                Place::JsonString => !(BOOLEAN | BIGINT | DOUBLE | DECIMAL),
+                Place::JsonNumber => BIGINT | DOUBLE | DECIMAL,
+            };
+        self.measure(&found);
+    }
+
+    fn measure(&mut self, found: &Found) {
+        self.whole = self.whole.max(found.whole);
+        self.scale = self.scale.max(found.scale);
+        self.fraction = self.fraction.max(found.fraction);
+    }
+
+    /// The same for a field of CSV whose numbers and dates are written so; `plain` is a buffer.
+    pub(crate) fn add_written(&mut self, text: &[u8], written: Written, plain: &mut Vec<u8>) {
+        if self.types == 0 || written.decimal.is_some() && written::is_dash(text) {
+            return;
+        }
+        let found = written_types(text, written, plain);
+        let Some((found, unit)) = found else { return self.add(text, Place::Csv) };
+        self.any = true;
+        self.types &= found.types;
+        if *self.unit.get_or_insert(unit) != unit {
+            self.types = 0;
+        }
+        self.measure(&found);
+    }
+
+    /// How its times are written, if it holds times: in the SQL form, in the ISO form, in some form.
+    pub(crate) fn times(&self) -> [bool; 3] {
+        const SQL: Types = TIMESTAMP | TIMESTAMP_LTZ;
+        const ISO: Types = ISO_TIMESTAMP | ISO_TIMESTAMP_LTZ;
+        let has = |types: Types| self.any && types != 0;
+        let any_form = has(self.any_form & (SQL | DATE)) && self.types & DATE == 0;
+        [has(self.types & SQL), has(self.types & ISO), any_form]
+    }
+
+    /// The type of a column of JSON whose times are written so.
+    pub(crate) fn json_type(&self, times: Times) -> DataType {
+        match times {
+            Times::As(format) => self.data_type(format),
+            Times::Any if self.any && self.any_form != 0 => {
+                Self { types: self.any_form, ..self.clone() }.data_type(TimestampFormat::Sql)
+            }
+            Times::Any => self.data_type(TimestampFormat::Sql),
+        }
+    }
+
+    /// The type of a column whose times are written in this form; STRING if nothing else holds all of it.
+    pub(crate) fn data_type(&self, times: TimestampFormat) -> DataType {
+        let (timestamp, instant) = match times {
+            TimestampFormat::Sql => (TIMESTAMP, TIMESTAMP_LTZ),
+            TimestampFormat::Iso8601 => (ISO_TIMESTAMP, ISO_TIMESTAMP_LTZ),
+        };
+        let has = |of: Types| self.any && self.types & of != 0;
+        let precision = match self.fraction {
+            0..=3 => 3,
+            4..=6 => 6,
+            _ => 9,
+        };
+        let kind = if has(BOOLEAN) {
+            TypeKind::Boolean
+        } else if has(BIGINT) {
+            TypeKind::BigInt
+        } else if has(DOUBLE) {
+            TypeKind::Double
+        } else if has(DECIMAL) && self.scale > 0 && self.whole + self.scale <= MAX_PRECISION {
+            TypeKind::Decimal { precision: MAX_PRECISION as u8, scale: self.scale as u8 }
+        } else if has(DATE) {
+            TypeKind::Date
+        } else if has(timestamp) {
+            TypeKind::Timestamp(precision)
+        } else if has(instant) {
+            TypeKind::TimestampLtz(precision)
+        } else {
+            return DataType::string();
+        };
+        kind.into()
+    }
+
+    /// Whether a text is of the type that the others have in common, and that is not STRING.
+    pub(crate) fn is_typed(&self) -> bool {
+        self.any && self.types != 0
+    }
+
+    /// Whether a text has one of the types that the others have in common.
+    pub(crate) fn takes(&self, text: &[u8], written: Written) -> bool {
+        let found =
+            written_types(text, written, &mut Vec::new()).map_or_else(|| types_of(text), |(found, _)| found);
+        found.types & self.types != 0
+    }
+
+    /// Whether there was any text.
+    pub(crate) fn has_any(&self) -> bool {
+        self.any
+    }
+}
+
+#[derive(Default)]
+struct Found {
+    types: Types,
+    whole: usize,
+    scale: usize,
+    fraction: usize,
+}
+
+/// What a field of CSV is, if its numbers and dates are written so; `None`: it is neither, or in the usual form.
+fn written_types(text: &[u8], written: Written, plain: &mut Vec<u8>) -> Option<(Found, Unit)> {
+    if let Some(decimal) = written.decimal {
+        plain.clear();
+        if let Some(unit) = written::number(text, decimal, plain) {
+            return Some((types_of(plain), unit));
+        }
+        // A number with the other separator would be read as another one, or not at all.
+        let is_number = types_of(text).types & (BIGINT | DOUBLE | DECIMAL) != 0;
+        if is_number {
+            return Some((Found::default(), None));
+        }
+    }
+    Some((written_time(text, written.dates?)?, None))
+}
+
+/// A date, which is also the midnight that begins it, or a time.
+fn written_time(text: &[u8], order: DateOrder) -> Option<Found> {
+    let (_, nanos, is_zoned) = written::moment(text, order)?;
+    let mut fraction = nanos.unwrap_or(0) % 1_000_000_000;
+    let mut digits = if fraction == 0 { 0 } else { 9 };
+    while fraction != 0 && fraction % 10 == 0 {
+        (fraction, digits) = (fraction / 10, digits - 1);
+    }
+    let types = match (nanos, is_zoned) {
+        (None, _) => DATE | TIMESTAMP,
+        (_, false) => TIMESTAMP,
+        (_, true) => TIMESTAMP_LTZ,
+    };
+    Some(Found { types, fraction: digits, ..Found::default() })
+}
+
+fn types_of(text: &[u8]) -> Found {
+    let trimmed = trim(text);
+    let found = match trimmed.first() {
+        Some(b'0'..=b'9' | b'-' | b'.') => number(trimmed).or_else(|| time(text)),
+        Some(b't' | b'T' | b'f' | b'F') => {
+            is_boolean(trimmed).then(|| Found { types: BOOLEAN, ..Found::default() })
+        }
+        _ => None,
+    };
+    let mut found = found.unwrap_or_default();
+    if trimmed.len() < text.len() {
+        // Blanks around them are read over, but not around a decimal.
+        found.types &= !DECIMAL;
+    }
+    found
+}
+
+fn is_boolean(text: &[u8]) -> bool {
+    text.eq_ignore_ascii_case(b"true") || text.eq_ignore_ascii_case(b"false")
+}
+
+fn number(text: &[u8]) -> Option<Found> {
+    let digits = text.strip_prefix(b"-").unwrap_or(text);
+    let whole = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    if whole > 1 && digits[0] == b'0' {
+        return None;
+    }
+    if whole == digits.len() && whole == 0 {
+        return None;
+    }
+    let found = |types, scale| Some(Found { types, whole, scale, fraction: 0 });
+    let text = std::str::from_utf8(text).ok()?;
+    match &digits[whole..] {
+        [] if text == "-0" => found(DOUBLE, 0),
+        [] => {
+            let integer = text.parse::<i64>().ok();
+            let double = if whole <= DOUBLE_DIGITS { DOUBLE } else { 0 };
+            found(integer.map_or(0, |_| BIGINT) | double | DECIMAL, 0)
+        }
+        [b'.', fraction @ ..] if !fraction.is_empty() && fraction.iter().all(u8::is_ascii_digit) => {
+            let significant = whole + fraction.len();
+            let double = if significant <= DOUBLE_DIGITS || is_same_as_double(text) { DOUBLE } else { 0 };
+            let decimal = if whole > 0 && significant <= MAX_PRECISION { DECIMAL } else { 0 };
+            found(double | decimal, fraction.len())
+        }
+        // With an exponent.
+        _ if digits.iter().all(|byte| byte.is_ascii_digit() || b".eE+-".contains(byte)) => {
+            let value: f64 = text.parse().ok()?;
+            found(if value.is_finite() && digits.len() <= DOUBLE_DIGITS { DOUBLE } else { 0 }, 0)
+        }
+        _ => None,
+    }
+}
+
+/// Whether a double prints these digits again: it was a double when it was written.
+fn is_same_as_double(text: &str) -> bool {
+    text.parse::<f64>().is_ok_and(|value| value.to_string() == text.trim_end_matches('0'))
+}
+
+/// A date of the calendar, `yyyy-MM-dd`.
+fn is_date(text: &[u8]) -> bool {
+    let mut again = Vec::with_capacity(10);
+    parse_date(text).is_some_and(|days| {
+        write_date(days, &mut again);
+        again == text
+    })
+}
+
+fn time(text: &[u8]) -> Option<Found> {
+    let date = text.get(..10).filter(|date| is_date(date))?;
+    if date.len() == text.len() {
+        return Some(Found { types: DATE, ..Found::default() });
+    }
+    let (format, zoned) = (
+        if text[10] == b'T' { TimestampFormat::Iso8601 } else { TimestampFormat::Sql },
+        text.last() == Some(&b'Z'),
+    );
+    // The midnight at the end of a day is that of the next one.
+    parse_timestamp(text, format, zoned).filter(|_| !text[11..].starts_with(b"24"))?;
+    let fraction = text.iter().position(|byte| *byte == b'.').map_or(0, |point| text.len() - point - 1);
+    let types = match (format, zoned) {
+        (TimestampFormat::Sql, false) => TIMESTAMP,
+        (TimestampFormat::Sql, true) => TIMESTAMP_LTZ,
+        (TimestampFormat::Iso8601, false) => ISO_TIMESTAMP,
+        (TimestampFormat::Iso8601, true) => ISO_TIMESTAMP_LTZ,
+    };
+    Some(Found { types, fraction: fraction - usize::from(zoned && fraction > 0), ..Found::default() })
+}
+
+/// Whether a column of an inferred type holds this text without loss. The formats themselves are more generous, as Flink's are: `yes` is
+/// false to them, and 007 is 7.
+pub(crate) fn keeps(column: &Column, text: &[u8]) -> bool {
+    let has = |types: Types| types_of(text).types & types != 0;
+    match column {
+        Column::Boolean(_) => is_boolean(trim(text)),
+        Column::BigInt(_) => has(BIGINT),
+        Column::Double(_) => has(DOUBLE),
+        Column::Decimal { scale, .. } => {
+            let found = types_of(text);
+            found.types & DECIMAL != 0 && found.scale <= usize::from(*scale)
+        }
+        Column::Date(_) => has(DATE),
+        Column::Timestamp { per_second, .. } => {
+            let found = types_of(text);
+            found.types != 0 && 10i64.pow(found.fraction.min(9) as u32) <= *per_second
+        }
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn csv(texts: &[&str]) -> String {
+        let mut seen = Seen::default();
+        texts.iter().for_each(|text| seen.add(text.as_bytes(), Place::Csv));
+        seen.data_type(TimestampFormat::Sql).to_string()
+    }
+
+    #[test]
+    fn a_type_loses_nothing_of_any_text() {
+        for (texts, expected) in [
+            (&["1", "-20", " 3"][..], "BIGINT"),
+            (&["9223372036854775807"], "BIGINT"),
+            (&["12345678901234567890"], "STRING"),
+            (&["00123", "456"], "STRING"),
+            (&["+49123"], "STRING"),
+            (&["1", "-"], "STRING"),
+            (&["1", "2.5", ".5", "1e3"], "DOUBLE"),
+            (&["0.30000000000000004"], "DOUBLE"),
+            (&["0.1234567890123456789", "12"], "DECIMAL(38, 19)"),
+            (&["12345678901234567890", "0.5"], "DECIMAL(38, 1)"),
+            (&["12e4567"], "STRING"),
+            (&["true", "FALSE"], "BOOLEAN"),
+            (&["true", "yes"], "STRING"),
+            (&["true", "1"], "STRING"),
+            (&["2024-02-29", "2024-01-01"], "DATE"),
+            (&["2024-02-30"], "STRING"),
+            (&["2024-1-1"], "STRING"),
+            (&["2024-01-01 10:00:00", "2024-01-01 10:00:00.5"], "TIMESTAMP(3)"),
+            (&["2024-01-01 10:00:00.123456"], "TIMESTAMP(6)"),
+            (&["2024-01-01 10:00:00.123Z"], "TIMESTAMP_LTZ(3)"),
+            (&["2024-01-01T10:00:00"], "STRING"),
+            (&["2024-01-01 10:00"], "STRING"),
+            (&["2024-01-01", "2024-01-01 10:00:00"], "STRING"),
+            (&["1,5"], "STRING"),
+            (&[], "STRING"),
+        ] {
+            assert_eq!(csv(texts), expected, "{texts:?}");
+        }
+    }
+
+    #[test]
+    fn numbers_and_dates_as_people_write_them_have_types_too() {
+        let german = Written { decimal: Some(b','), dates: Some(DateOrder::Dmy) };
+        let of = |texts: &[&str]| {
+            let (mut seen, mut plain) = (Seen::default(), Vec::new());
+            texts.iter().for_each(|text| seen.add_written(text.as_bytes(), german, &mut plain));
+            seen.data_type(TimestampFormat::Sql).to_string()
+        };
+        for (texts, expected) in [
+            (&["1.234,50", "0,5", "7"][..], "DOUBLE"),
+            (&["1.234", "7"], "BIGINT"),
+            (&["5 €", "1,50 €"], "DOUBLE"),
+            (&["5 €", "$ 5"], "STRING"),
+            (&["5 %", "5"], "STRING"),
+            (&["5 €", " -   € "], "BIGINT"),
+            (&["31.12.2025", "1.1.2026"], "DATE"),
+            (&["31.12.2025", "1.1.2026 10:30"], "TIMESTAMP(3)"),
+            (&["2025-01-01T10:00:00.123456"], "TIMESTAMP(6)"),
+            (&["2025-01-01T10:00:00+01:00"], "TIMESTAMP_LTZ(3)"),
+            (&["007"], "STRING"),
+        ] {
+            assert_eq!(of(texts), expected, "{texts:?}");
+        }
+    }
+
+    #[test]
+    fn json_says_itself_what_is_a_number() {
+        let of = |text: &str, place| {
+            let mut seen = Seen::default();
+            seen.add(text.as_bytes(), place);
+            let [_, iso, any] = seen.times();
+            let times = match (iso, any) {
+                (true, _) => Times::As(TimestampFormat::Iso8601),
+                (_, true) => Times::Any,
+                _ => Times::As(TimestampFormat::Sql),
+            };
+            seen.json_type(times).to_string()
+        };
+        assert_eq!(of("12", Place::JsonNumber), "BIGINT");
+        assert_eq!(of("12", Place::JsonString), "STRING");
+        assert_eq!(of("2024-01-01T10:00:00Z", Place::JsonString), "TIMESTAMP_LTZ(3)");
+        assert_eq!(of("2024-01-01T10:00:00+02:00", Place::JsonString), "TIMESTAMP_LTZ(3)");
+        assert_eq!(of("2024-01-01", Place::JsonString), "DATE");
+    }
+}

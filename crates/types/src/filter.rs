@@ -1,0 +1,86 @@
+//! What a query wants of a table's rows, as far as a source may use it to leave out others: the query filters them again.
+
+use arrow::array::{Array, ArrayRef, Scalar};
+use arrow::compute::kernels::cmp::{gt, gt_eq, lt, lt_eq};
+use arrow::datatypes::DataType;
+
+/// How a column is compared with a constant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Comparison {
+    /// `=`
+    Equal,
+    /// `<`
+    Less,
+    /// `<=`
+    LessOrEqual,
+    /// `>`
+    Greater,
+    /// `>=`
+    GreaterOrEqual,
+}
+
+/// A condition that all rows fulfil that a query wants: `column < value`.
+#[derive(Debug, Clone)]
+pub struct Filter {
+    /// As an index into the physical columns.
+    pub column: usize,
+    /// How it is compared.
+    pub comparison: Comparison,
+    /// With what: one value of the column's type.
+    pub value: ArrayRef,
+}
+
+impl Filter {
+    /// Whether a value from `min` to `max` (an array of one value each) can fulfil it. What is NULL there is unknown. Floats may always: NaN
+    /// is in no range.
+    #[doc(hidden)]
+    pub fn may_hold(&self, min: &ArrayRef, max: &ArrayRef) -> bool {
+        let comparable = |bound: &ArrayRef| {
+            bound.data_type() == self.value.data_type()
+                && !matches!(bound.data_type(), DataType::Float32 | DataType::Float64)
+        };
+        if self.value.len() != 1 || !comparable(min) || !comparable(max) {
+            return true;
+        }
+        let value = Scalar::new(self.value.clone());
+        let fails = |result: Result<arrow::array::BooleanArray, _>| {
+            result.is_ok_and(|result| result.len() == 1 && result.is_valid(0) && !result.value(0))
+        };
+        match self.comparison {
+            Comparison::Equal => !fails(lt_eq(min, &value)) && !fails(gt_eq(max, &value)),
+            Comparison::Less => !fails(lt(min, &value)),
+            Comparison::LessOrEqual => !fails(lt_eq(min, &value)),
+            Comparison::Greater => !fails(gt(max, &value)),
+            Comparison::GreaterOrEqual => !fails(gt_eq(max, &value)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::{Float64Array, Int64Array};
+
+    use super::*;
+
+    #[test]
+    fn only_ranges_in_which_no_value_can_be_are_left_out() {
+        let one = |value: Option<i64>| Arc::new(Int64Array::from(vec![value])) as ArrayRef;
+        let holds = |comparison, value, min, max| {
+            Filter { column: 0, comparison, value: one(Some(value)) }.may_hold(&one(min), &one(max))
+        };
+        use Comparison as C;
+        let within = |comparison| [1, 2, 5, 9, 10].map(|value| holds(comparison, value, Some(2), Some(9)));
+        assert_eq!(within(C::Equal), [false, true, true, true, false]);
+        assert_eq!(within(C::Less), [false, false, true, true, true]);
+        assert_eq!(within(C::LessOrEqual), [false, true, true, true, true]);
+        assert_eq!(within(C::Greater), [true, true, true, false, false]);
+        assert_eq!(within(C::GreaterOrEqual), [true, true, true, true, false]);
+        assert!(holds(C::Equal, 1, None, Some(9)), "the smallest is unknown");
+        assert!(!holds(C::Equal, 10, None, Some(9)));
+        let float = |value| Arc::new(Float64Array::from(vec![value])) as ArrayRef;
+        let filter = Filter { column: 0, comparison: C::Greater, value: float(5.0) };
+        assert!(filter.may_hold(&float(1.0), &float(2.0)), "there may be NaN");
+    }
+}

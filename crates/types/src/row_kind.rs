@@ -1,0 +1,13 @@
+//! The kinds of a changelog's rows, as Flink numbers them.
+
+/// The name of the last column of a changelog: Int8, 0 `+I`, 1 `-U`, 2 `+U`, 3 `-D`.
+pub const ROW_KIND_COLUMN: &str = "$row_kind";
+
+/// `+I`: a new row.
+pub const INSERT: i8 = 0;
+/// `-U`: a row as it was before an update.
+pub const UPDATE_BEFORE: i8 = 1;
+/// `+U`: the same row after it.
+pub const UPDATE_AFTER: i8 = 2;
+/// `-D`: a row that is gone.
+pub const DELETE: i8 = 3;

@@ -1,0 +1,50 @@
+//! Intervals as Java's `Duration` and `Period` write them.
+
+/// `PT26H3M4.005S` of milliseconds.
+pub fn duration(milliseconds: i64) -> String {
+    let (hours, minutes) = (milliseconds / 3_600_000, milliseconds / 60_000 % 60);
+    let (seconds, fraction) = (milliseconds / 1000 % 60, milliseconds.unsigned_abs() % 1000);
+    let mut text = "PT".to_owned();
+    if hours != 0 {
+        text += &format!("{hours}H");
+    }
+    if minutes != 0 {
+        text += &format!("{minutes}M");
+    }
+    if seconds == 0 && fraction == 0 && milliseconds != 0 {
+        return text;
+    }
+    if seconds == 0 && milliseconds < 0 {
+        text.push('-');
+    }
+    text += &seconds.to_string();
+    if fraction != 0 {
+        text += format!(".{fraction:03}").trim_end_matches('0');
+    }
+    text + "S"
+}
+
+/// `P14M` of months.
+pub fn period(months: i32) -> String {
+    if months == 0 { "P0D".to_owned() } else { format!("P{months}M") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intervals_look_like_javas() {
+        for (milliseconds, expected) in [
+            (0, "PT0S"),
+            (5_400_000, "PT1H30M"),
+            (86_400_000, "PT24H"),
+            (93_784_005, "PT26H3M4.005S"),
+            (-1500, "PT-1.5S"),
+            (-500, "PT-0.5S"),
+        ] {
+            assert_eq!(duration(milliseconds), expected);
+        }
+        assert_eq!([0, 14, -14].map(period), ["P0D", "P14M", "P-14M"]);
+    }
+}
