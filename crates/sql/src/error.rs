@@ -10,7 +10,9 @@ use sqlparser::parser::ParserError;
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, secrets};
 
-use crate::parser::MAX_NESTING;
+/// Nesting (brackets, subqueries, prefix operators) that `sqlparser` follows. Each level costs several stack frames; this
+/// many fit a thread of 2 MiB in a debug build.
+pub(crate) const MAX_NESTING: usize = 60;
 
 /// The part of the work that refused the statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -8,6 +8,7 @@ pub mod error;
 mod explain;
 pub mod expr;
 mod gather;
+mod integer_columns;
 mod models;
 pub mod operators;
 mod optimizer;

@@ -12,12 +12,12 @@ use super::scope::Scope;
 use super::window::property_column;
 use super::{Binder, implicit_cast};
 use crate::error::SqlError;
+use crate::expr::aggregate::{Aggregate, aggregate};
 use crate::expr::bind::is_json;
 use crate::expr::types::is_string;
 use crate::expr::{self, ScalarExpr, literal_string};
-use crate::operators::aggregate::table::{self, Aggregate};
-use crate::operators::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
 use crate::parser;
+use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
 use crate::plan::{Column, Node, Plan, WindowSource};
 
 /// Counts distinct values.
@@ -96,7 +96,7 @@ pub(super) fn single_value(arg: ScalarExpr) -> BoundAggregate {
 /// Whether the call is of an aggregate function, without OVER.
 pub(crate) fn is_aggregate(function: &ast::Function) -> bool {
     let name = function.name.to_string().to_ascii_uppercase();
-    function.over.is_none() && (name == APPROXIMATE || table::aggregate(&name).is_some())
+    function.over.is_none() && (name == APPROXIMATE || aggregate(&name).is_some())
 }
 
 impl Binder<'_> {
@@ -114,7 +114,7 @@ impl Binder<'_> {
         if is_approximate && self.ctx.streaming {
             return Err(SqlError::validation(format!("{name} is for execution.runtime-mode = batch"), span));
         }
-        let known = table::aggregate(if is_approximate { "COUNT" } else { &name });
+        let known = aggregate(if is_approximate { "COUNT" } else { &name });
         let Some(Aggregate { function, needs_over, .. }) = known else {
             return Err(SqlError::validation(format!("No match found for function signature {name}"), span));
         };

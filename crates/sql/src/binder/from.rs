@@ -11,8 +11,8 @@ use super::scope::Scope;
 use super::{Binder, Named, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, conjuncts, literal_boolean};
-use crate::operators::spec::JoinKind;
-use crate::physical::join::is_append_join;
+use crate::plan::join::is_append_join;
+use crate::plan::spec::JoinKind;
 use crate::plan::{Column, Node, Plan, Schema, Table};
 
 impl Binder<'_> {

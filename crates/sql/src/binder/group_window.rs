@@ -13,9 +13,9 @@ use super::scope::{Relation, Scope};
 use super::window::with_window;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::operators::spec::WindowKind;
 use crate::parser::plain_call;
 use crate::plan::Plan;
+use crate::plan::spec::WindowKind;
 
 /// The relation that has the window's columns.
 const WINDOW: &str = "$window";

@@ -14,7 +14,7 @@ use super::{Binder, Named, implicit_cast};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, cast, literal_null};
 use crate::parser::{Insert, PartitionValue};
-use crate::physical::SinkPlan;
+use crate::plan::sink::SinkPlan;
 use crate::plan::table::TableColumn;
 use crate::plan::{Column, Plan, Table, column};
 

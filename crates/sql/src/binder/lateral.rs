@@ -9,8 +9,8 @@ use super::subquery::{left_join, or_else};
 use super::{Binder, column_names, rename};
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::operators::spec::JoinKind;
 use crate::plan::correlated::{Free, attached};
+use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
 
 impl Binder<'_> {

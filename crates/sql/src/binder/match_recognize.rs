@@ -19,11 +19,9 @@ use super::window::is_timestamp;
 use crate::error::SqlError;
 use crate::expr::bind::{Scope as ExprScope, bind_expr};
 use crate::expr::{ScalarExpr, call, fold};
-use crate::operators::match_recognize::pattern::{Element, Skip};
-use crate::operators::match_recognize::values::{Read, Reference};
-use crate::operators::spec::SortKey;
 use crate::parser::{WITHIN, parse_expression};
-use crate::plan::pattern::{Condition, Expression, Pattern};
+use crate::plan::pattern::{Condition, Element, Expression, Pattern, Read, Reference, Skip};
+use crate::plan::spec::SortKey;
 use crate::plan::{Column, Node, Plan, same};
 
 /// Each row has a bit for each variable that accepts it.
@@ -250,7 +248,7 @@ impl MatchScope<'_, '_> {
                 let offset = self.binder.scalar(offset, &Scope::default())?;
                 let offset = match &offset {
                     ScalarExpr::Literal { value, .. } => {
-                        crate::operators::keys::widen(value).map(|value| value[0])
+                        crate::integer_columns::widen(value).map(|value| value[0])
                     }
                     _ => None,
                 };

@@ -13,7 +13,7 @@ use super::Binder;
 use super::scope::Scope;
 use super::select::{Item, Value};
 use crate::error::SqlError;
-use crate::operators::spec::SortKey;
+use crate::plan::spec::SortKey;
 use crate::plan::{Node, Plan, column};
 
 /// What a query says of its result as a whole.

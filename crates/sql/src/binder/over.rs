@@ -18,8 +18,8 @@ use super::select::{Item, Value};
 use super::user_functions::unknown_function;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::operators::aggregate::table::aggregate;
-use crate::operators::spec::{AggregateFunction as F, Bound, Frame, SortKey};
+use crate::expr::aggregate::aggregate;
+use crate::plan::spec::{AggregateFunction as F, Bound, Frame, SortKey};
 use crate::plan::{Column, Node, Plan, same};
 
 /// A window whose names and types are known.
@@ -207,7 +207,7 @@ impl Binder<'_> {
                 | TypeKind::SmallInt
                 | TypeKind::Int
                 | TypeKind::BigInt
-                | TypeKind::IntervalDayTime => crate::operators::keys::widen(value).map(|value| value[0]),
+                | TypeKind::IntervalDayTime => crate::integer_columns::widen(value).map(|value| value[0]),
                 _ => None,
             },
             _ => None,

@@ -10,7 +10,7 @@ use super::aggregate::{Aggregated, aggregate_plan};
 use super::{Binder, cast_columns};
 use crate::error::SqlError;
 use crate::expr::{FunctionError, ScalarExpr, call, common_type, literal_int, literal_null};
-use crate::operators::spec::{AggregateCall, AggregateFunction};
+use crate::plan::spec::{AggregateCall, AggregateFunction};
 use crate::plan::{Column, Node, Plan, Schema, all_columns, column};
 
 impl Binder<'_> {

@@ -13,9 +13,9 @@ use super::aggregate::{Aggregated, aggregate_plan, count, single_value};
 use super::scope::{Relation, Scope};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, call, conjuncts, literal_bigint, literal_boolean, literal_null};
-use crate::operators::spec::JoinKind;
 use crate::parser::parse_expression;
 use crate::plan::correlated::{Free, attached, equalities, free, has_one_row, is_null_literal};
+use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, all_columns, column};
 
 /// A subquery that stands for a value.

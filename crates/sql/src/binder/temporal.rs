@@ -13,9 +13,9 @@ use super::Binder;
 use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::operators::spec::JoinKind;
 use crate::optimizer::optimize;
-use crate::physical::join::equalities;
+use crate::plan::join::equalities;
+use crate::plan::spec::JoinKind;
 use crate::plan::versions::{hides_versions, projected_table, unique_key};
 use crate::plan::{Column, Node, Plan, Schema, all_columns};
 

@@ -16,11 +16,11 @@ use super::Binder;
 use super::from::Elements;
 use super::scope::Scope;
 use crate::error::SqlError;
+use crate::expr::aggregate::aggregate;
 use crate::expr::functions::lookup;
-use crate::operators::aggregate::table::aggregate;
-use crate::operators::spec::JoinKind;
 use crate::parser::{is_json_function, plain_call};
 use crate::plan::Plan;
+use crate::plan::spec::JoinKind;
 use crate::udf::{Shape, UserFunction};
 
 /// What Flink says of a function that is not there.

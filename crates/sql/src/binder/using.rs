@@ -10,7 +10,7 @@ use super::from::joined;
 use super::scope::{Relation, Scope};
 use crate::error::SqlError;
 use crate::expr::call;
-use crate::operators::spec::JoinKind;
+use crate::plan::spec::JoinKind;
 use crate::plan::{Plan, all_columns, column};
 
 impl Binder<'_> {

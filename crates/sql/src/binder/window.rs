@@ -12,7 +12,7 @@ use super::Binder;
 use super::scope::Scope;
 use crate::error::SqlError;
 use crate::expr::ScalarExpr;
-use crate::operators::spec::{WindowKind, WindowProperty};
+use crate::plan::spec::{WindowKind, WindowProperty};
 use crate::plan::{Column, Node, Plan, Window};
 
 impl Binder<'_> {

@@ -9,7 +9,6 @@ use sqlparser::ast::{Expr, ObjectName, Query, Spanned as _};
 use super::kept::Kept;
 use super::{Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath, ObjectPath, Result};
 use crate::error::SqlError;
-use crate::operators::materialized_table::Shape;
 use crate::parser::{Drop, to_sql};
 
 /// The connector by which jobs read one.
@@ -155,4 +154,13 @@ impl Catalog {
     pub(crate) fn enter(&mut self, database: DatabasePath) -> DatabasePath {
         std::mem::replace(&mut self.current, database)
     }
+}
+
+/// The columns of a table, and what tells its rows apart.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shape {
+    /// In their order.
+    pub columns: Vec<super::Field>,
+    /// Positions of those by which a row replaces another; none: rows are told apart by all columns, and equal ones are counted.
+    pub key: Vec<usize>,
 }

@@ -14,7 +14,7 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use super::infer::{FunctionError, built, call, coerce, comparable};
 use super::tree::joined;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, common_type, literal};
-use crate::operators::keys::widen;
+use crate::integer_columns::widen;
 
 /// A list of up to so many alternatives is the chain of comparisons that it stands for: uids of operators are made from that chain.
 pub(super) const MAX_CHAIN: usize = 6_000;

@@ -115,9 +115,9 @@ mod tests {
 
     use super::*;
     use crate::operators::harness::{Harness, batch};
-    use crate::operators::spec::{WindowAggregateSpec, WindowInput, WindowKind, WindowProperty};
     use crate::operators::window::WindowAggregate;
     use crate::plan::count_call;
+    use crate::plan::spec::{WindowAggregateSpec, WindowInput, WindowKind, WindowProperty};
 
     #[test]
     fn a_window_ends_by_the_clock_and_not_by_a_watermark() {

@@ -17,12 +17,12 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 
 use super::ROW_KIND;
 use super::account::{Footprint, SqlOperator};
-use super::spec::CalcSpec;
 use crate::batch_size::array_bytes;
 use crate::expr::budget::{Slicer, charge_growth};
 use crate::expr::live::bind_config;
 use crate::expr::watermark::{bind_watermark, reads_watermark};
 use crate::expr::{ColumnarValue, EvalError, ExprRef, ScalarExpr, clock, compile, fold};
+use crate::plan::spec::CalcSpec;
 
 /// Projects and filters.
 #[derive(Debug)]

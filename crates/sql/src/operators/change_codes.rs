@@ -11,9 +11,7 @@ use streamkeeper_types::schema::Field;
 
 use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
-
-/// A text for each row kind.
-pub(crate) type Codes = Vec<(String, i8)>;
+use crate::plan::Codes;
 
 /// Takes the kind of each row from a column, which goes.
 pub(crate) struct FromCodes {

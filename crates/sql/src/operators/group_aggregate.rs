@@ -24,8 +24,8 @@ use super::group_rows::{Change, GroupRows};
 use super::join::{key_types, no_keys};
 use super::keyed::{ByKey, Declared, Keyed, Used};
 use super::keys::{GroupTable, key_columns};
-use super::spec::GroupAggregateSpec;
 use crate::batch_size;
+use crate::plan::spec::GroupAggregateSpec;
 
 const STATE: &str = "accState";
 const OUTPUT_ROWS: usize = 8192;

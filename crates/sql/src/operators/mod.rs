@@ -29,6 +29,7 @@ pub mod materialized;
 pub mod materialized_table;
 mod net_rows;
 pub mod normalize;
+pub(crate) mod one_split;
 mod open_windows;
 pub mod over;
 mod parts;
@@ -37,11 +38,12 @@ pub(crate) mod project;
 pub mod rank;
 pub mod sink_kinds;
 pub mod sort;
-pub mod spec;
 pub mod unnest;
 pub mod window;
 pub mod window_rank;
 mod window_rows;
 
+pub use crate::plan::spec;
+
 /// Name of the row-kind column.
-pub const ROW_KIND: &str = "$row_kind";
+pub const ROW_KIND: &str = streamkeeper_types::row_kind::ROW_KIND_COLUMN;

@@ -22,7 +22,7 @@ use super::calc::changelog_schema;
 use super::external_sort::{ExternalSort, encode_keys, grouped_by, rows_per_batch};
 use super::materialized::Materialized;
 use super::parts::coalesced;
-use super::spec::SortKey;
+use crate::plan::spec::SortKey;
 
 /// Buffers a changelog until it ends.
 pub(super) struct NetRows {

@@ -24,7 +24,7 @@ use super::join::row_store::{CapturedChunk, NO_ROW, numbers};
 use super::join::{key_types, no_keys};
 use super::keyed::{ByKey, Declared, Keyed, Used};
 use super::keys::{GroupTable, key_columns};
-use super::spec::SortKey;
+use crate::plan::spec::SortKey;
 
 mod ranked;
 

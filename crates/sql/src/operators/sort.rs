@@ -23,7 +23,7 @@ use super::external_sort::{ExternalSort, event_times};
 use super::join::fingerprint;
 use super::keys::HashKeys;
 use super::net_rows::NetRows;
-use super::spec::SortKey;
+use crate::plan::spec::SortKey;
 
 const ROWS: &str = "sort";
 const PASSED: (&str, &str) = ("passed", "BIGINT");

@@ -15,10 +15,10 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::account::{Footprint, SqlOperator};
 use super::calc::{changelog_schema, failed, missing_row_kind};
-use super::spec::UnnestSpec;
 use crate::batch_size::{self, row_bytes, widest_row};
 use crate::expr::budget::Slicer;
 use crate::gather::{NO_ROW, take_rows};
+use crate::plan::spec::UnnestSpec;
 
 const OUTPUT_ROWS: usize = 8192;
 

@@ -23,8 +23,8 @@ use super::account::{Footprint, SqlOperator};
 use super::join::fingerprint;
 use super::keys::{GroupTable, key_columns};
 use super::open_windows::OpenWindows;
-use super::spec::WindowRankSpec;
 use super::window_rows::{Input, Room, WindowRows, not_open, rows_of};
+use crate::plan::spec::WindowRankSpec;
 
 const STATE: &str = "window-rank";
 const OUTPUT_ROWS: usize = 8192;

@@ -7,8 +7,8 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use crate::expr::{ScalarExpr, cast};
-use crate::operators::spec::{AggregateCall, AggregateFunction};
 use crate::plan::changelog::is_changelog;
+use crate::plan::spec::{AggregateCall, AggregateFunction};
 use crate::plan::{Column, Node, Plan, column, same};
 use crate::udf::{UserFunction, row_of_group};
 

@@ -9,9 +9,9 @@ use streamkeeper_types::schema::TypeKind;
 
 use super::{MAX_DEPTH, calc_over, deepest};
 use crate::expr::{ScalarExpr, and_all, conjuncts};
-use crate::operators::spec::{AggregateFunction, Bound, Frame, JoinKind, SortKey, WindowProperty};
 use crate::plan::changelog::is_changelog;
 use crate::plan::columns::Reach;
+use crate::plan::spec::{AggregateFunction, Bound, Frame, JoinKind, SortKey, WindowProperty};
 use crate::plan::{Node, Plan, all_columns, column, number_call};
 
 /// The rows of `plan` for which all of `conditions` are true.

@@ -2,7 +2,7 @@
 
 use super::calc_over;
 use crate::expr::ScalarExpr;
-use crate::operators::spec::WindowKind;
+use crate::plan::spec::WindowKind;
 use crate::plan::{Node, Plan, WindowSource, all_columns, column};
 
 /// Fuses window functions into the window aggregations over them.

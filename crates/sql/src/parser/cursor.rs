@@ -9,11 +9,7 @@ use super::balance::balance;
 use super::dialect::FlinkDialect;
 use super::types::parse_type;
 use super::{foreign, matched};
-use crate::error::SqlError;
-
-/// Nesting (brackets, subqueries, prefix operators) that `sqlparser` follows. Each level costs several stack frames; this
-/// many fit a thread of 2 MiB in a debug build.
-pub(crate) const MAX_NESTING: usize = 60;
+use crate::error::{MAX_NESTING, SqlError};
 
 pub(crate) type Result<T> = std::result::Result<T, SqlError>;
 

@@ -40,7 +40,6 @@ use streamkeeper_types::schema::DataType;
 use crate::error::{ErrorKind, SqlError};
 use crate::planning::bounded;
 pub use ast::*;
-pub(crate) use cursor::MAX_NESTING;
 pub(crate) use dialect::{
     BETWEEN_SYMMETRIC, NOT_BETWEEN_SYMMETRIC, is_json_function, plain_call, values_of_branch,
 };

@@ -12,11 +12,9 @@ use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float
 use streamkeeper_types::schema::Field;
 
 use crate::expr::ScalarExpr;
-use crate::operators::keys::widen;
-use crate::operators::match_recognize::pattern::{Element, Skip};
-use crate::operators::match_recognize::values::{Read, Reference};
-use crate::operators::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
-use crate::plan::pattern::{Condition, Expression, Pattern};
+use crate::integer_columns::widen;
+use crate::plan::pattern::{Condition, Element, Expression, Pattern, Read, Reference, Skip};
+use crate::plan::spec::{AggregateCall, Bound, Frame, JoinKind, SortKey, WindowKind, WindowProperty};
 use crate::plan::{Node, Plan, Table, Window, WindowSource};
 
 /// Everything that the rows of `plan` depend on.

@@ -3,9 +3,9 @@
 //! Invariant: rows that must meet have equal values in the columns by which they are distributed. The graph and EXPLAIN
 //! both ask here.
 
-use super::join::{Strategy, classify, equalities};
 use crate::plan::changelog::is_changelog;
 use crate::plan::columns::Reach;
+use crate::plan::join::{Strategy, classify, equalities};
 use crate::plan::{Node, Plan, WindowSource};
 
 /// The columns by whose hash each input of `plan` is distributed; none of them: all rows go to one subtask. `None`: the

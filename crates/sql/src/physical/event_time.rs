@@ -9,11 +9,11 @@ use streamkeeper_connectors::table::gives_upserts;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::digest::table_text;
-use super::join::{Strategy, classify};
 use crate::expr::watermark::reads_watermark;
-use crate::operators::spec::WindowKind;
 use crate::plan::changelog::is_changelog;
 use crate::plan::columns::Reach;
+use crate::plan::join::{Strategy, classify};
+use crate::plan::spec::WindowKind;
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Node, Plan};
 

@@ -8,8 +8,8 @@ use super::stream::Stream;
 use crate::error::SqlError;
 use crate::operators::match_recognize::values::Computed;
 use crate::operators::match_recognize::{Condition, MatchRecognize, MatchSpec};
-use crate::operators::spec::SortKey;
 use crate::plan::pattern::{Condition as PlannedCondition, Expression, Pattern};
+use crate::plan::spec::SortKey;
 use crate::plan::{Plan, fields};
 
 impl Builder<'_> {

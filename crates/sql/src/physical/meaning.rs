@@ -12,10 +12,10 @@ use super::digest::{
     property_name, quoted, sort_keys, window_text,
 };
 use super::fingerprint;
-use super::join::{Strategy, classify};
-use crate::explain::{describe, function};
 use crate::expr::ScalarExpr;
-use crate::operators::spec::{AggregateCall, JoinKind, WindowKind};
+use crate::plan::describe::{describe, function};
+use crate::plan::join::{Strategy, classify};
+use crate::plan::spec::{AggregateCall, JoinKind, WindowKind};
 use crate::plan::{Node, Plan, Table, WindowSource, changelog, fields};
 
 /// More of what an operator does is cut off: each checkpoint and each leader holds it.

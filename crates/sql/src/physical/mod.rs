@@ -7,7 +7,6 @@ mod digest;
 pub(crate) mod distribution;
 mod event_time;
 mod in_order;
-pub(crate) mod join;
 mod match_recognize;
 mod materialized;
 mod meaning;
@@ -35,12 +34,10 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use sqlparser::tokenizer::Span;
-use streamkeeper_connectors::collect::CollectSink;
 use streamkeeper_connectors::table::{
     ChangelogSupport, ScanRequest, TableDescriptor, create_source, gives_upserts, sink_accepts,
 };
 use streamkeeper_dataflow::graph::{JobGraph, Port, Vertex};
-use streamkeeper_dataflow::results::Results;
 use streamkeeper_dataflow::source::WatermarkStrategy;
 use streamkeeper_formats::warnings::Warnings;
 use streamkeeper_types::filter::Filter;
@@ -52,49 +49,18 @@ use self::in_order::Merging;
 use self::node::BatchNode;
 pub(crate) use self::sort::{keep_first_rows, reads_only_files, reads_only_moments};
 use self::stream::{Hash, Head, Stream};
-pub(crate) use self::values::one_split;
 use crate::error::{ErrorKind, SqlError};
-use crate::explain;
 use crate::expr::live::documents;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr, compile};
 use crate::operators::account::SqlOperator;
 use crate::operators::normalize::Normalize;
 use crate::operators::project::Project;
-use crate::parser::OnConflict;
 use crate::plan::batch::final_rows;
+use crate::plan::describe::describe;
+use crate::plan::sink::{Collect, SinkPlan};
 use crate::plan::table::{Metadata, StreamInput};
 use crate::plan::{Plan, Table, changelog};
-
-/// One INSERT: rows of `plan` into `table`. The plan's columns are the table's physical columns.
-#[derive(Debug, Clone)]
-pub(crate) struct SinkPlan {
-    pub(crate) table: Arc<Table>,
-    pub(crate) plan: Plan,
-    /// The query's types allow a NULL for a NOT NULL column.
-    pub(crate) may_be_null: bool,
-    /// Where the INSERT stands in the text.
-    pub(crate) span: Span,
-    /// What is done with several rows of one primary key.
-    pub(crate) on_conflict: Option<OnConflict>,
-    /// Its rows take the place of those that are there.
-    pub(crate) overwrites: bool,
-    /// Physical columns that the INSERT does not name.
-    pub(crate) unnamed: Vec<usize>,
-    /// Takes the rows in place of the table's connector.
-    pub(crate) collect: Option<Collect>,
-}
-
-/// Who takes the rows of a SELECT.
-#[derive(Debug, Clone)]
-pub(crate) enum Collect {
-    /// Somebody in this process, from all subtasks.
-    Consumer(CollectSink),
-    /// The same, for whom changes are of no use where there are final rows.
-    Reader(CollectSink),
-    /// A client that fetches them from the process in which the sink's only subtask runs.
-    Client(Results),
-}
 
 /// What the planner found out of a job.
 #[derive(Debug)]
@@ -247,10 +213,7 @@ pub(crate) fn refuse_updates(sink: &str, plan: &Plan, span: Span) -> SqlError {
     let producer = changelog::update_producer(plan);
     let kinds = changelog::changes_of(producer);
     SqlError::validation(
-        format!(
-            "{sink} doesn't support consuming {kinds} which is produced by node {}",
-            explain::describe(producer)
-        ),
+        format!("{sink} doesn't support consuming {kinds} which is produced by node {}", describe(producer)),
         span,
     )
 }

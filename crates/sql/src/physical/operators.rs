@@ -11,13 +11,11 @@ use streamkeeper_types::row_kind::UPDATE_BEFORE;
 use streamkeeper_types::schema::to_arrow_schema;
 
 use super::digest::digest;
-use super::join::{Strategy, classify};
 use super::node::BatchNode;
 use super::stream::{Hash, Head, Stream};
 use super::values::ValuesSource;
 use super::{Builder, meaning, pushed};
 use crate::error::{ErrorKind, SqlError};
-use crate::explain;
 use crate::expr::live::documents;
 use crate::expr::watermark::reads_watermark;
 use crate::expr::{ColumnarValue, ScalarExpr};
@@ -27,12 +25,14 @@ use crate::operators::calc::Calc;
 use crate::operators::change_codes::{FromCodes, ToCodes};
 use crate::operators::inserts::Inserts;
 use crate::operators::join::{IntervalJoin, RegularJoin, WindowJoin};
-use crate::operators::spec::{
+use crate::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
+use crate::operators::window_rank::WindowRank;
+use crate::plan::describe::describe;
+use crate::plan::join::{Strategy, classify};
+use crate::plan::spec::{
     CalcSpec, IntervalJoinSpec, JoinKind, LiveCalc, RegularJoinSpec, SortKey, WindowAggregateSpec,
     WindowInput, WindowJoinSpec, WindowKind, WindowRankSpec, WindowTableFunctionSpec,
 };
-use crate::operators::window::{LocalWindowAggregate, WindowAggregate, WindowTableFunction};
-use crate::operators::window_rank::WindowRank;
 use crate::plan::{Node, Plan, Window, WindowSource, all_columns, changelog, count_call, fields};
 use crate::zone::Zone;
 
@@ -80,7 +80,7 @@ impl Builder<'_> {
                                 "{} of rows that are updated, in {}: the old and the new row of an update could see \
                                  different values; use it before the aggregation or join",
                                 if watermark { "CURRENT_WATERMARK" } else { "CONFIG" },
-                                explain::describe(plan)
+                                describe(plan)
                             ),
                         ));
                     }
@@ -429,9 +429,9 @@ pub(super) fn refuse_changes(input: &Plan, plan: &Plan) -> Result<(), SqlError> 
     Err(SqlError::validation(
         format!(
             "{} doesn't support consuming {} which is produced by node {}",
-            explain::describe(plan),
+            describe(plan),
             changelog::changes_of(producer),
-            explain::describe(producer)
+            describe(producer)
         ),
         Span::empty(),
     ))

@@ -11,7 +11,7 @@ use crate::operators::over::OverSpec;
 use crate::operators::over::sorted::SortedOver;
 use crate::operators::over::timed::TimedOver;
 use crate::operators::over::whole::WholeOver;
-use crate::operators::spec::{AggregateCall, AggregateFunction as F, Bound, Frame, SortKey};
+use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, Frame, SortKey};
 use crate::plan::{Plan, changelog, fields};
 
 impl Builder<'_> {

@@ -11,13 +11,14 @@ use streamkeeper_dataflow::sink::Sink;
 use super::digest::{fields_text, table_text};
 use super::node::BatchNode;
 use super::stream::Hash;
-use super::{Builder, Collect, SinkPlan, materialized, meaning, metadata_column, refuse_updates};
+use super::{Builder, materialized, meaning, metadata_column, refuse_updates};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::account::SqlOperator;
 use crate::operators::conflict::Conflicts;
 use crate::operators::sink_kinds::{ConstraintEnforcer, NotNullEnforcer, TypeLengthEnforcer};
 use crate::parser::OnConflict;
 use crate::plan::changelog;
+use crate::plan::sink::{Collect, SinkPlan};
 use crate::plan::versions::upsert_key;
 
 impl Builder<'_> {

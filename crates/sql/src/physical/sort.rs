@@ -11,7 +11,7 @@ use super::stream::Stream;
 use super::{Builder, descriptor};
 use crate::error::{ErrorKind, SqlError};
 use crate::operators::sort::{Sort, SortSpec};
-use crate::operators::spec::SortKey;
+use crate::plan::spec::SortKey;
 use crate::plan::{Node, Plan, Table, changelog, fields};
 
 /// Whether all tables of the plan end.

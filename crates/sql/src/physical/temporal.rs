@@ -3,13 +3,13 @@
 use streamkeeper_connectors::table::{ScanRequest, create_lookup};
 
 use super::Builder;
-use super::join::equalities;
 use super::stream::{Head, Stream};
 use crate::error::{ErrorKind, SqlError};
-use crate::explain;
 use crate::expr::{ScalarExpr, and_all};
 use crate::operators::join::{LookupJoin, TemporalJoin};
-use crate::operators::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec, TemporalJoinSpec};
+use crate::plan::describe::describe;
+use crate::plan::join::equalities;
+use crate::plan::spec::{CalcSpec, JoinKind, JoinSpec, LookupJoinSpec, TemporalJoinSpec};
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Node, Plan, changelog, fields};
 
@@ -41,7 +41,7 @@ impl Builder<'_> {
                 format!(
                     "A temporal join with the last rows of a key by their event time, by more than an equality with that key, is \
                      not supported yet (put the rest into WHERE): {}",
-                    explain::describe(plan)
+                    describe(plan)
                 ),
             ));
         }
@@ -110,7 +110,7 @@ impl Builder<'_> {
             }
             _ => Err(SqlError::new(
                 ErrorKind::Unsupported,
-                format!("{} cannot be looked up in", explain::describe(plan)),
+                format!("{} cannot be looked up in", describe(plan)),
             )),
         }
     }

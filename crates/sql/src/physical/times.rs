@@ -4,8 +4,8 @@
 
 use sqlparser::tokenizer::Span;
 
-use super::join::{Strategy, classify};
 use crate::error::SqlError;
+use crate::plan::join::{Strategy, classify};
 use crate::plan::{Node, Plan};
 
 /// The plan with the times of regular joins as plain columns, and which of its columns these are. `waits`: they stay event times instead, and

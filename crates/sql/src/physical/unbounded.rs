@@ -8,8 +8,8 @@ use crate::error::SqlError;
 use crate::expr::ScalarExpr;
 use crate::operators::group_aggregate::GroupAggregate;
 use crate::operators::rank::{Rank, RankSpec};
-use crate::operators::spec::{AggregateCall, GroupAggregateSpec, SortKey, UnnestSpec};
 use crate::operators::unnest::Unnest;
+use crate::plan::spec::{AggregateCall, GroupAggregateSpec, SortKey, UnnestSpec};
 use crate::plan::{Plan, changelog, fields};
 
 impl Builder<'_> {

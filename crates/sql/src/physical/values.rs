@@ -3,8 +3,10 @@
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
-use streamkeeper_dataflow::source::{Assignment, Poll, Source, SourceReader, Split, SplitEnumerator};
-use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
+use streamkeeper_dataflow::source::{Poll, Source, SourceReader, Split, SplitEnumerator};
+use streamkeeper_dataflow::time::Timestamp;
+
+use crate::operators::one_split::one_split;
 
 /// Constant rows.
 #[derive(Debug)]
@@ -29,31 +31,6 @@ impl Source<RecordBatch> for ValuesSource {
 
     fn is_bounded(&self) -> bool {
         true
-    }
-}
-
-/// Hands out one split, unless it had done so by the checkpoint that is `restored`.
-pub(crate) fn one_split(id: &str, restored: Option<&[u8]>) -> Box<dyn SplitEnumerator> {
-    let split = Split { id: id.to_owned(), payload: Vec::new(), watermark: MIN_WATERMARK };
-    let splits = if restored.is_some_and(|bytes| bytes == [0]) { vec![] } else { vec![split] };
-    Box::new(Enumerator { splits })
-}
-
-struct Enumerator {
-    splits: Vec<Split>,
-}
-
-impl SplitEnumerator for Enumerator {
-    fn next_split(&mut self, _subtask: usize) -> Assignment {
-        self.splits.pop().map_or(Assignment::NoMoreSplits, Assignment::Split)
-    }
-
-    fn add_splits_back(&mut self, splits: Vec<Split>) {
-        self.splits.extend(splits);
-    }
-
-    fn snapshot(&self) -> OperatorResult<Vec<u8>> {
-        Ok(vec![u8::from(!self.splits.is_empty())])
     }
 }
 

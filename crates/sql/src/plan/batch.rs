@@ -5,7 +5,7 @@
 use super::changelog::is_changelog;
 use super::{Node, Plan};
 use crate::expr::literal_int;
-use crate::operators::spec::{AggregateFunction, Bound, Frame};
+use crate::plan::spec::{AggregateFunction, Bound, Frame};
 
 /// The plan that gives the final rows alone.
 pub(crate) fn finalize(plan: Plan) -> Plan {

@@ -1,7 +1,7 @@
 //! Changelog modes: which relations update rows that they gave before.
 
 use super::{Node, Plan};
-use crate::operators::spec::{JoinKind, SortKey};
+use crate::plan::spec::{JoinKind, SortKey};
 
 /// Whether the relation's stream has a row-kind column.
 pub(crate) fn is_changelog(plan: &Plan) -> bool {
@@ -10,9 +10,7 @@ pub(crate) fn is_changelog(plan: &Plan) -> bool {
         Node::Aggregate { input, calls, .. } => !calls.is_empty() || is_changelog(input),
         Node::Join { left, right, kind, .. } => {
             let inner = matches!(kind, JoinKind::Inner | JoinKind::Semi);
-            (!inner && !crate::physical::join::is_append_join(plan))
-                || is_changelog(left)
-                || is_changelog(right)
+            (!inner && !crate::plan::join::is_append_join(plan)) || is_changelog(left) || is_changelog(right)
         }
         Node::Deduplicate { first, .. } => !first,
         Node::Over { input, order, .. } => !is_timed(input, order),

@@ -6,7 +6,7 @@
 
 use super::{Node, Plan, WindowSource};
 use crate::expr::ScalarExpr;
-use crate::operators::spec::{AggregateCall, SortKey, WindowKind};
+use crate::plan::spec::{AggregateCall, SortKey, WindowKind};
 
 /// Where a node names columns.
 pub(crate) enum Read<'a> {

@@ -9,7 +9,7 @@ use super::columns::Read;
 use super::{Node, Plan, column};
 use crate::error::SqlError;
 use crate::expr::{ScalarExpr, and_all, call, conjuncts, literal_bigint, literal_null};
-use crate::operators::spec::{AggregateFunction, JoinKind};
+use crate::plan::spec::{AggregateFunction, JoinKind};
 
 /// A plan that stands for itself.
 pub(crate) struct Free {
@@ -76,7 +76,7 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
         }
         Node::Aggregate { input, keys, calls, ttl } => {
             let empty = keys.is_empty().then(|| {
-                let of_no_rows = |call: &crate::operators::spec::AggregateCall| match call.function {
+                let of_no_rows = |call: &crate::plan::spec::AggregateCall| match call.function {
                     AggregateFunction::Count => literal_bigint(0),
                     _ => literal_null(call.data_type.clone().with_nullable(true)),
                 };
@@ -170,7 +170,7 @@ pub(crate) fn free(plan: Plan) -> Result<Free, SqlError> {
         node => {
             let mut plan = Plan { node, schema };
             if reads_outer(&mut plan) {
-                return Err(refused(&format!("below {}", crate::explain::describe(&plan))));
+                return Err(refused(&format!("below {}", crate::plan::describe::describe(&plan))));
             }
             Ok(Free { plan, on: Vec::new(), empty: None })
         }

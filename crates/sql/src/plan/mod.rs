@@ -9,7 +9,11 @@ pub(crate) mod batch;
 pub(crate) mod changelog;
 pub(crate) mod columns;
 pub(crate) mod correlated;
+pub(crate) mod describe;
+pub(crate) mod join;
 pub(crate) mod pattern;
+pub(crate) mod sink;
+pub mod spec;
 pub(crate) mod table;
 pub(crate) mod versions;
 
@@ -23,11 +27,13 @@ pub(crate) use self::table::Table;
 use crate::error::{ErrorKind, SqlError};
 use crate::expr::{ScalarExpr, and_all, call};
 use crate::models::Prediction;
-use crate::operators::change_codes::Codes;
-use crate::operators::spec::{
+use crate::plan::spec::{
     AggregateCall, AggregateFunction, Frame, JoinKind, SortKey, WindowKind, WindowProperty,
 };
 use crate::planning::spend;
+
+/// A text for each row kind.
+pub(crate) type Codes = Vec<(String, i8)>;
 
 /// A column of a relation.
 #[derive(Debug, Clone, PartialEq)]

@@ -1,8 +1,9 @@
 //! What MATCH_RECOGNIZE looks for, and what it tells of it. Columns are those of the node's input.
 
+use streamkeeper_types::schema::DataType;
+
+use super::spec::AggregateCall;
 use crate::expr::ScalarExpr;
-use crate::operators::match_recognize::pattern::{Element, Skip};
-use crate::operators::match_recognize::values::{Read, Reference};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Pattern {
@@ -49,4 +50,62 @@ impl Pattern {
         }
         columns
     }
+}
+
+/// A variable of a pattern with its quantifier.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Element {
+    /// The variable's name.
+    pub name: String,
+    /// Rows at least.
+    pub least: u32,
+    /// Rows at most; `None`: any number.
+    pub most: Option<u32>,
+    /// As many as there are, which are never given back.
+    pub greedy: bool,
+}
+
+/// Where the search goes on behind a match.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Skip {
+    /// Behind its last row.
+    PastLastRow,
+    /// At the row behind its first.
+    ToNextRow,
+    /// At the first row of a variable.
+    ToFirst(usize),
+    /// At the last row of a variable.
+    ToLast(usize),
+}
+
+/// Something that is read of a match. Columns are those of the operator's input.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reference {
+    /// Of the rows of this variable; `None`: of all.
+    pub variable: Option<usize>,
+    /// What.
+    pub what: Read,
+}
+
+/// What is read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Read {
+    /// A column of the first row, or so many behind it.
+    First {
+        /// Its position.
+        column: usize,
+        /// Rows behind the first.
+        offset: u64,
+    },
+    /// A column of the last row, or so many before it.
+    Last {
+        /// Its position.
+        column: usize,
+        /// Rows before the last.
+        offset: u64,
+    },
+    /// An aggregate.
+    Aggregate(AggregateCall),
+    /// When the match was found: MATCH_ROWTIME.
+    Time(DataType),
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Node, Plan, Table, changelog};
 use crate::expr::ScalarExpr;
-use crate::operators::spec::{WindowKind, WindowProperty};
+use crate::plan::spec::{WindowKind, WindowProperty};
 
 /// The columns by which a row replaces an earlier one: a primary key, or what is deduplicated or grouped by.
 pub(crate) fn unique_key(plan: &Plan) -> Option<Vec<usize>> {

@@ -11,7 +11,7 @@ use super::{Result, Session, StatementResult, unsupported};
 use crate::error::{ErrorKind, SqlError};
 use crate::explain::{explain, tasks};
 use crate::parser::{ExplainDetail, Statement};
-use crate::physical::SinkPlan;
+use crate::plan::sink::SinkPlan;
 use crate::plan::{Node, Plan};
 
 impl Session {

@@ -5,9 +5,9 @@ use sqlparser::ast::{ObjectName, Spanned};
 use super::StatementResult;
 use super::show::table;
 use crate::error::SqlError;
+use crate::expr::aggregate::{TABLE as AGGREGATES, aggregate};
 use crate::expr::functions::signature::{Function, Varies};
 use crate::expr::functions::{lookup, named};
-use crate::operators::aggregate::table::{TABLE as AGGREGATES, aggregate};
 use crate::udf::UserFunctions;
 
 /// Names of all built-in functions in upper case, in order.

@@ -52,11 +52,10 @@ use crate::expr::EvalContext;
 use crate::models::Models;
 use crate::optimizer::optimize;
 use crate::parser::{DescribeObject, DropKind, ExplainDetail, Insert, ShowKind, Statement};
-use crate::physical::{
-    Collect, PhysicalConfig, PlannedSinks, SinkPlan, descriptor, keep_first_rows, plan_sinks,
-};
+use crate::physical::{PhysicalConfig, PlannedSinks, descriptor, keep_first_rows, plan_sinks};
 use crate::plan::Plan;
 use crate::plan::batch::finalize;
+use crate::plan::sink::{Collect, SinkPlan};
 use crate::planning::bounded;
 use crate::udf::closure::ScalarFunction;
 use crate::udf::java::Java;

@@ -13,8 +13,9 @@ use crate::error::{ErrorKind, SqlError};
 use crate::expr::parameter::Parameters;
 use crate::expr::{EvalContext, ScalarExpr};
 use crate::parser::Statement;
-use crate::physical::{Collect, PlannedSinks, SinkPlan, reads_only_files, reads_only_moments};
+use crate::physical::{PlannedSinks, reads_only_files, reads_only_moments};
 use crate::plan::fields;
+use crate::plan::sink::{Collect, SinkPlan};
 use crate::plan::table::{Table, TableColumn};
 use crate::planning::bounded;
 

@@ -11,8 +11,8 @@ use super::closure::{self, ScalarFunction};
 use super::java::Java;
 use super::python::Python;
 use crate::error::{ErrorKind, SqlError};
+use crate::expr::aggregate::aggregate;
 use crate::expr::functions::lookup;
-use crate::operators::aggregate::table::aggregate;
 use crate::parser::{CreateFunction, Drop, Statement};
 
 /// Where functions of other languages run.

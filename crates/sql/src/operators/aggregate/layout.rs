@@ -13,7 +13,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::state::{RestoredState, StateKind};
 
 use super::{Aggregates, fingerprint};
-use crate::operators::spec::AggregateCall;
+use crate::plan::spec::AggregateCall;
 
 /// Begins the list of what the functions are computed from. Missing in older checkpoints, which only an unchanged operator reads.
 const FROM: &str = "; from ";

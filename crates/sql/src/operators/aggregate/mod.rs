@@ -1,6 +1,6 @@
 //! Aggregate functions on columns: one accumulator per call holds the state of all groups, and takes whole batches.
 //!
-//! - [`table`]: the functions, a row each; [`types`]: which type a result has
+//! - [`factory`]: creates the accumulator of a function; names and result types are in [`crate::expr::aggregate`]
 //! - [`sum`], [`extreme`], [`ordered`], [`counted`], [`variance`], [`percentile`], [`bitmap`]: what computes them; [`of_user`]: those of users
 //! - [`distinct`]: the values that DISTINCT has seen, before any of them; [`owned`]: those of a group; [`wide`]: those on disk
 //! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows that a call takes
@@ -14,6 +14,7 @@ mod bitmap;
 mod counted;
 mod distinct;
 mod extreme;
+mod factory;
 mod lag;
 mod layout;
 mod of_user;
@@ -24,8 +25,6 @@ mod result_size;
 mod rows;
 mod selection;
 mod sum;
-pub(crate) mod table;
-mod types;
 mod variance;
 mod wide;
 
@@ -45,8 +44,8 @@ pub(crate) use self::layout::{Batches, Layout};
 use self::result_size::{GrowthGuard, ResultSize};
 pub(crate) use self::selection::Places;
 use self::selection::{Selection, different};
-use super::spec::{AggregateCall, AggregateFunction};
 use crate::batch_size::array_bytes;
+use crate::plan::spec::{AggregateCall, AggregateFunction};
 
 /// What a value takes on the heap beside its bytes, and an entry of a tree: about what the allocator and half-full nodes add.
 const BOXED: usize = 16;
@@ -206,7 +205,7 @@ impl Aggregates {
             distinct[at] = Some(all.values_of(&calls[at])?);
         }
         for (call, distinct) in calls.iter().zip(distinct) {
-            let accumulator = table::accumulator(call, retract)?;
+            let accumulator = factory::accumulator(call, retract)?;
             let filter = all.filter_of(call);
             let state_columns = match distinct {
                 None => accumulator.state_types().len(),

@@ -10,7 +10,7 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
 use super::Accumulator;
-use crate::operators::spec::AggregateFunction;
+use crate::plan::spec::AggregateFunction;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Moments {

@@ -32,7 +32,7 @@ use self::record::{BatchWriter, Codec};
 use self::run::{Run, RunSnapshot, merge};
 use super::keyed::tell_of_disk;
 use super::parts::{coalesced, in_memory};
-use super::spec::SortKey;
+use crate::plan::spec::SortKey;
 
 /// This many runs of one level are merged into one of the next.
 const MERGE_FAN_IN: usize = 32;

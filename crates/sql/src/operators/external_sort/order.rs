@@ -7,7 +7,7 @@ use streamkeeper_dataflow::batch::Rows as _;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::expr::equality::in_order;
-use crate::operators::spec::SortKey;
+use crate::plan::spec::SortKey;
 
 /// A sorted batch has at most this many rows, and about this many bytes.
 pub(super) const MAX_BATCH_ROWS: usize = 8192;

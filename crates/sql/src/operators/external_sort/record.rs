@@ -12,7 +12,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::order::{MAX_BATCH_BYTES, MAX_BATCH_ROWS, encode_keys};
 use crate::operators::join::millis;
-use crate::operators::spec::SortKey;
+use crate::plan::spec::SortKey;
 
 const HEADER_BYTES: usize = 16;
 

@@ -19,7 +19,7 @@ use super::lookup::computed;
 use super::output::{any_null, take_rows};
 use crate::operators::calc::Calc;
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::operators::spec::JoinSpec;
+use crate::plan::spec::JoinSpec;
 
 /// How often to look for answers that hold no more.
 const SWEEP_MS: i64 = 1000;

@@ -24,7 +24,7 @@ use super::state::{fingerprint, millis};
 use crate::batch_size;
 use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::operators::spec::{IntervalJoinSpec, JoinKind};
+use crate::plan::spec::{IntervalJoinSpec, JoinKind};
 
 const EVENT_TIME: &str = "the event time of an interval join";
 

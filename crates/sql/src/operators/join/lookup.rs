@@ -20,7 +20,7 @@ use super::row_store::NO_ROW;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::calc::{Calc, missing_row_kind};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::operators::spec::{JoinKind, LookupJoinSpec};
+use crate::plan::spec::{JoinKind, LookupJoinSpec};
 
 /// Looks rows up.
 pub struct LookupJoin {

@@ -17,7 +17,7 @@ use crate::expr::budget::Slicer;
 pub(crate) use crate::gather::take_rows;
 use crate::operators::calc::{Selection, changelog_schema, select};
 use crate::operators::keys::GroupTable;
-use crate::operators::spec::JoinSpec;
+use crate::plan::spec::JoinSpec;
 
 /// Rows of one emitted batch, at most.
 pub(crate) const OUTPUT_ROWS: usize = 8192;

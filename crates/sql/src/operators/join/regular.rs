@@ -23,7 +23,7 @@ use super::wide::WideRows;
 use crate::operators::calc::missing_row_kind;
 use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::operators::spec::{JoinKind, RegularJoinSpec};
+use crate::plan::spec::{JoinKind, RegularJoinSpec};
 
 /// Partners looked up before they are used.
 const PARTNERS: usize = 1 << 16;

@@ -13,7 +13,7 @@ use super::held::Held;
 use super::output::{Joined, pair_ranges, take_rows};
 use super::row_store::NO_ROW;
 use crate::operators::keys::NO_GROUP;
-use crate::operators::spec::{JoinKind, JoinSpec};
+use crate::plan::spec::{JoinKind, JoinSpec};
 
 /// See the module.
 pub(super) struct Rules {

@@ -28,7 +28,7 @@ use super::versions::{Marks, Versions};
 use crate::operators::calc::{changelog_schema, missing_row_kind};
 use crate::operators::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, Used};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
-use crate::operators::spec::{JoinKind, TemporalJoinSpec};
+use crate::plan::spec::{JoinKind, TemporalJoinSpec};
 
 const LEFT: &str = "left";
 const LEFT_TIME: &str = "the event time of the left of a temporal join";

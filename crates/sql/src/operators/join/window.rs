@@ -24,8 +24,8 @@ use super::state::fingerprint;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::operators::open_windows::OpenWindows;
-use crate::operators::spec::{JoinKind, WindowJoinSpec};
 use crate::operators::window_rows::{Input, Room, WindowRows, not_open, rows_of};
+use crate::plan::spec::{JoinKind, WindowJoinSpec};
 
 /// Joins two inputs whose rows carry their windows.
 pub struct WindowJoin {

@@ -3,7 +3,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::operators::group_aggregate::GroupAggregate;
 use crate::operators::harness::{Harness, batch};
-use crate::operators::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
+use crate::plan::spec::{AggregateCall, AggregateFunction, GroupAggregateSpec};
 
 /// What a count by key gives of these keys, which come one by one.
 fn counted(memory: StateMemory, key: TypeKind, keys: &[String]) -> impl PartialEq + std::fmt::Debug {

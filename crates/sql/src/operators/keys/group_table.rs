@@ -16,10 +16,10 @@ use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::byte_keys::ByteKeys;
-use super::columns::{is_integer_like, narrow, widen};
 use super::hash_columns;
 use super::numbered::{Keys, NextId, Numbered};
 use crate::expr::equality::{holds_maps, in_order};
+use crate::integer_columns::{is_integer_like, narrow, widen};
 
 /// The key of a row that holds none: the answer of [`GroupTable::lookup`] for an unknown key.
 pub const NO_GROUP: u32 = u32::MAX;

@@ -4,7 +4,6 @@
 //! their Arrow types.
 
 mod byte_keys;
-mod columns;
 mod group_table;
 mod index;
 mod numbered;
@@ -17,8 +16,8 @@ use arrow::datatypes::{DataType as ArrowType, Decimal128Type, Float32Type, Float
 use streamkeeper_dataflow::key_group::{self, KeySelector};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-pub(crate) use self::columns::{narrow, widen};
 pub use self::group_table::{GroupTable, NO_GROUP};
+use crate::integer_columns::widen;
 
 /// Hashes rows by some of their columns, as `dataflow::key_group` lays down.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -26,14 +26,15 @@ use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-use self::pattern::{Element, Graph, Partial, Search, Skip};
+use self::pattern::{Graph, Partial, Search};
 use self::stored::damaged;
 use self::values::{Computed, Found};
 use super::join::row_store::{CapturedChunk, NO_ROW, RowStore, split_extra};
 use super::join::{fingerprint, key_types, millis, no_keys};
 use super::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, PendingRows, Used};
 use super::keys::{GroupTable, key_columns};
-use super::spec::SortKey;
+use crate::plan::pattern::{Element, Skip};
+use crate::plan::spec::SortKey;
 
 const ROWS: &str = "match-rows";
 const ATTEMPTS: &str = "match-attempts";

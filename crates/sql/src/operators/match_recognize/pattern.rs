@@ -8,32 +8,7 @@
 use std::ops::Range;
 
 use super::attempts::Attempts;
-
-/// A variable of a pattern with its quantifier.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Element {
-    /// The variable's name.
-    pub name: String,
-    /// Rows at least.
-    pub least: u32,
-    /// Rows at most; `None`: any number.
-    pub most: Option<u32>,
-    /// As many as there are, which are never given back.
-    pub greedy: bool,
-}
-
-/// Where the search goes on behind a match.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Skip {
-    /// Behind its last row.
-    PastLastRow,
-    /// At the row behind its first.
-    ToNextRow,
-    /// At the first row of a variable.
-    ToFirst(usize),
-    /// At the last row of a variable.
-    ToLast(usize),
-}
+pub use crate::plan::pattern::{Element, Skip};
 
 /// An attempt that has taken some rows, or a whole match.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,46 +7,14 @@ use arrow::compute::cast;
 use arrow::datatypes::{Field as ArrowField, Schema};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
-use streamkeeper_types::schema::DataType;
 
 use super::Events;
 use super::pattern::Partial;
 use crate::expr::{ColumnarValue, ExprRef};
 use crate::operators::aggregate::Aggregates;
 use crate::operators::join::row_store::{NO_ROW, RowStore};
-use crate::operators::spec::AggregateCall;
-
-/// Something that is read of a match. Columns are those of the operator's input.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reference {
-    /// Of the rows of this variable; `None`: of all.
-    pub variable: Option<usize>,
-    /// What.
-    pub what: Read,
-}
-
-/// What is read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Read {
-    /// A column of the first row, or so many behind it.
-    First {
-        /// Its position.
-        column: usize,
-        /// Rows behind the first.
-        offset: u64,
-    },
-    /// A column of the last row, or so many before it.
-    Last {
-        /// Its position.
-        column: usize,
-        /// Rows before the last.
-        offset: u64,
-    },
-    /// An aggregate.
-    Aggregate(AggregateCall),
-    /// When the match was found: MATCH_ROWTIME.
-    Time(DataType),
-}
+pub use crate::plan::pattern::{Read, Reference};
+use crate::plan::spec::AggregateCall;
 
 /// An expression over references, which are its columns.
 #[derive(Clone)]

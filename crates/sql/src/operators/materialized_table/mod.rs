@@ -13,25 +13,16 @@ mod shard;
 mod source;
 
 use streamkeeper_dataflow::queryable::Wanted;
-use streamkeeper_types::schema::Field;
 
 pub(crate) use self::follow::Follow;
 pub(crate) use self::keep::Keep;
 pub(crate) use self::reader::LookedUp;
 pub use self::reader::Reader;
 pub(crate) use self::source::{Reads, TableSource};
+pub use crate::catalog::materialized::Shape;
 
 /// Rows of a batch that is given to others.
 const BATCH_ROWS: usize = 8192;
-
-/// The columns of a table, and what tells its rows apart.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shape {
-    /// In their order.
-    pub columns: Vec<Field>,
-    /// Positions of those by which a row replaces another; none: rows are told apart by all columns, and equal ones are counted.
-    pub key: Vec<usize>,
-}
 
 impl Shape {
     /// The columns by which rows are kept.

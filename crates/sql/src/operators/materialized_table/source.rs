@@ -20,7 +20,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::follow::{BEGIN, WHOLE, mark};
 use super::reader::{Reader, read_all};
-use crate::physical::one_split;
+use crate::operators::one_split::one_split;
 
 /// Batches that wait for the task.
 const WAITING: usize = 4;

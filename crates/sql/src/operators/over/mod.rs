@@ -14,7 +14,7 @@ pub mod whole;
 
 use streamkeeper_types::schema::Field;
 
-use super::spec::{AggregateCall, Frame, SortKey};
+use crate::plan::spec::{AggregateCall, Frame, SortKey};
 
 /// What an OVER aggregation does. Output: the columns of the input, then the aggregates.
 #[derive(Debug, Clone)]

@@ -13,11 +13,11 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::OverSpec;
 use crate::gather::gather_from;
+use crate::integer_columns::widen;
 use crate::operators::aggregate::Aggregates;
 use crate::operators::external_sort::{encode_keys, grouped_by};
 use crate::operators::join::millis;
-use crate::operators::keys::widen;
-use crate::operators::spec::{AggregateCall, AggregateFunction as F, Bound, SortKey};
+use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, SortKey};
 
 /// Complete partitions, one after the other and each in its order.
 pub(super) struct SortedPartitions<'a> {

@@ -25,7 +25,7 @@ use crate::operators::join::row_store::{CapturedChunk, numbers};
 use crate::operators::join::{key_types, no_keys};
 use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
 use crate::operators::keys::{GroupTable, key_columns};
-use crate::operators::spec::{AggregateCall, SortKey};
+use crate::plan::spec::{AggregateCall, SortKey};
 
 const ROWS: &str = "over-sorted";
 const OUTPUT_ROWS: usize = 8192;

@@ -25,7 +25,7 @@ use crate::operators::join::row_store::{CapturedChunk, RowStore, split_extra};
 use crate::operators::join::{fingerprint, key_types, millis, no_keys};
 use crate::operators::keyed::{ByKey, Declared, Keyed, MAX_SPILLED_PENDING_ROWS, PendingRows, Used};
 use crate::operators::keys::{GroupTable, key_columns};
-use crate::operators::spec::Bound;
+use crate::plan::spec::Bound;
 
 const ROWS: &str = "over-rows";
 const RESULTS: &str = "over-accumulators";

@@ -23,8 +23,8 @@ use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::external_sort::{ExternalSort, encode_keys, grouped_by};
 use crate::operators::join::fingerprint;
 use crate::operators::keys::HashKeys;
-use crate::operators::spec::SortKey;
 use crate::operators::window_rows::not_open;
+use crate::plan::spec::SortKey;
 
 const ROWS: &str = "over-whole";
 

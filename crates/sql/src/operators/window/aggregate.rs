@@ -11,7 +11,7 @@ use super::session::Sessions;
 use super::sliced::Sliced;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keyed::Keyed;
-use crate::operators::spec::{WindowAggregateSpec, WindowInput, WindowKind};
+use crate::plan::spec::{WindowAggregateSpec, WindowInput, WindowKind};
 
 type Windows = Box<dyn SqlOperator>;
 

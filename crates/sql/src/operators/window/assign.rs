@@ -8,7 +8,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::operators::join::millis;
-use crate::operators::spec::WindowKind;
+use crate::plan::spec::WindowKind;
 use crate::zone::Zone;
 
 /// TUMBLE, HOP or CUMULATE as slices.

@@ -13,11 +13,12 @@ use streamkeeper_dataflow::store::Parts;
 use streamkeeper_types::schema::{Field, TypeKind, to_arrow_schema};
 
 use super::assign::LocalClock;
+use crate::integer_columns::narrow;
 use crate::operators::aggregate::{Aggregates, Layout};
 use crate::operators::join::no_keys;
 use crate::operators::keyed::{ByKey, Declared, Name, Used};
-use crate::operators::keys::{GroupTable, key_columns, narrow};
-use crate::operators::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
+use crate::operators::keys::{GroupTable, key_columns};
+use crate::plan::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
 
 /// What the operator keeps.
 pub(super) const STATE: &str = "window-aggs";

@@ -21,7 +21,7 @@ use crate::operators::aggregate::Aggregates;
 use crate::operators::join::no_keys;
 use crate::operators::keyed::{ByKey, Declared, Used};
 use crate::operators::keys::{GroupTable, key_columns};
-use crate::operators::spec::WindowAggregateSpec;
+use crate::plan::spec::WindowAggregateSpec;
 
 const STATE: &str = "session-aggs";
 /// About what an open session takes, by its key and by its end.

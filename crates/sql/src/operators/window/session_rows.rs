@@ -21,7 +21,7 @@ use crate::operators::join::row_store::RowStore;
 use crate::operators::join::{key_types, no_keys};
 use crate::operators::keyed::{ByKey, Declared, Used};
 use crate::operators::keys::{GroupTable, key_columns};
-use crate::operators::spec::WindowTableFunctionSpec;
+use crate::plan::spec::WindowTableFunctionSpec;
 
 const STATE: &str = "session-rows";
 

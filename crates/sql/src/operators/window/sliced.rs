@@ -23,11 +23,12 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::assign::{LocalClock, Slices};
 use super::pane::{GROUPS, OUTPUT_ROWS, Pane, PaneKind, ROWS, STATE};
+use crate::integer_columns::widen;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::join::captured;
 use crate::operators::keyed::{ByKey, Held, Name, Panes};
-use crate::operators::keys::{HashKeys, key_columns, widen};
-use crate::operators::spec::{WindowAggregateSpec, WindowInput};
+use crate::operators::keys::{HashKeys, key_columns};
+use crate::plan::spec::{WindowAggregateSpec, WindowInput};
 
 const SLICE: i64 = 0;
 const RUNNING: i64 = 1;

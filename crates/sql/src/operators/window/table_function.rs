@@ -16,8 +16,8 @@ use super::window_columns::WindowColumns;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::external_sort::rows_per_batch;
 use crate::operators::keyed::Keyed;
-use crate::operators::spec::{WindowInput, WindowKind, WindowTableFunctionSpec};
 use crate::operators::window_rows::not_open;
+use crate::plan::spec::{WindowInput, WindowKind, WindowTableFunctionSpec};
 
 /// Appends `window_start`, `window_end` and `window_time` to each row, once per window it is in.
 pub struct WindowTableFunction {

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::sliced::Sliced;
 use crate::operators::account::{Footprint, SqlOperator};
-use crate::operators::spec::WindowAggregateSpec;
+use crate::plan::spec::WindowAggregateSpec;
 
 /// Rows that the local side takes in before it hands its partial results on.
 const MOST_ROWS: usize = 1 << 18;

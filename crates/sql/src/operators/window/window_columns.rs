@@ -9,7 +9,7 @@ use streamkeeper_types::schema::Field;
 use super::assign::LocalClock;
 use super::pane::property_column;
 use crate::operators::calc::changelog_schema;
-use crate::operators::spec::{WindowProperty, WindowTableFunctionSpec};
+use crate::plan::spec::{WindowProperty, WindowTableFunctionSpec};
 
 /// Reads the times of rows, and appends `window_start`, `window_end` and `window_time`.
 pub(super) struct WindowColumns {

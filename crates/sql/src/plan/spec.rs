@@ -5,6 +5,7 @@ use std::sync::Arc;
 use streamkeeper_connectors::lookup::LookupSource;
 use streamkeeper_types::schema::{DataType, Field};
 
+pub use crate::expr::aggregate::AggregateFunction;
 use crate::expr::{EvalContext, ExprRef, ScalarExpr};
 use crate::udf::UserFunction;
 
@@ -73,81 +74,6 @@ pub enum WindowProperty {
     End,
     /// `window_time`: `window_end - 1 ms`, the rowtime attribute.
     Time,
-}
-
-/// The aggregate functions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum AggregateFunction {
-    /// `COUNT(*)` (no argument) and `COUNT(x)`.
-    Count,
-    /// `SUM`: NULL of no values.
-    Sum,
-    /// `$SUM0`: 0 of no values.
-    Sum0,
-    /// `AVG`: of the argument's type for integers (truncated) and floats, DECIMAL(38, max(6, s)) for decimals.
-    Avg,
-    /// `MIN`.
-    Min,
-    /// `MAX`.
-    Max,
-    /// `FIRST_VALUE`, NULLs ignored.
-    FirstValue,
-    /// `LAST_VALUE`, NULLs ignored.
-    LastValue,
-    /// `LISTAGG(x)`, `LISTAGG(x, separator)`.
-    ListAgg,
-    /// `STDDEV_POP`.
-    StddevPop,
-    /// `STDDEV_SAMP`, `STDDEV`.
-    StddevSamp,
-    /// `VAR_POP`.
-    VarPop,
-    /// `VAR_SAMP`, `VARIANCE`.
-    VarSamp,
-    /// `COLLECT`: a MULTISET.
-    Collect,
-    /// `ARRAY_AGG`.
-    ArrayAgg,
-    /// `JSON_ARRAYAGG`, of texts that are JSON.
-    JsonArrayAgg,
-    /// `JSON_OBJECTAGG`, of texts `"key":value`.
-    JsonObjectAgg,
-    /// `PERCENTILE(x, share)`, `PERCENTILE(x, ARRAY[share, …], frequency)`.
-    Percentile,
-    /// `BITMAP_BUILD_AGG`.
-    BitmapBuild,
-    /// `BITMAP_BUILD_CARDINALITY_AGG`.
-    BitmapBuildCardinality,
-    /// `BITMAP_AND_AGG`.
-    BitmapAnd,
-    /// `BITMAP_AND_CARDINALITY_AGG`.
-    BitmapAndCardinality,
-    /// `BITMAP_OR_AGG`.
-    BitmapOr,
-    /// `BITMAP_OR_CARDINALITY_AGG`.
-    BitmapOrCardinality,
-    /// `BITMAP_XOR_AGG`.
-    BitmapXor,
-    /// `BITMAP_XOR_CARDINALITY_AGG`.
-    BitmapXorCardinality,
-    /// `SINGLE_VALUE`: an error of more than one row.
-    SingleValue,
-    /// `ROW_NUMBER`.
-    RowNumber,
-    /// `RANK`.
-    Rank,
-    /// `DENSE_RANK`.
-    DenseRank,
-    /// `LAG(x, offset, default)`.
-    Lag,
-    /// `LEAD(x, offset, default)`.
-    Lead,
-    /// `NTILE(n)`.
-    Ntile,
-    /// `PERCENT_RANK`.
-    PercentRank,
-    /// `CUME_DIST`.
-    CumeDist,
 }
 
 /// One aggregate of an aggregation.

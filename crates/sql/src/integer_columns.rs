@@ -42,7 +42,7 @@ pub(crate) fn widen(column: &ArrayRef) -> Option<Cow<'_, [i64]>> {
     })
 }
 
-pub(super) fn is_integer_like(data_type: &ArrowType) -> bool {
+pub(crate) fn is_integer_like(data_type: &ArrowType) -> bool {
     matches!(
         data_type,
         ArrowType::Boolean

@@ -5,7 +5,7 @@ use arrow::datatypes::Int64Type;
 use streamkeeper_types::schema::TypeKind;
 
 use crate::expr::ScalarExpr;
-use crate::operators::spec::{JoinKind, WindowProperty};
+use crate::plan::spec::{JoinKind, WindowProperty};
 use crate::plan::{Node, Plan};
 
 /// A join with its condition taken apart. Positions of the right side count from its own first column.

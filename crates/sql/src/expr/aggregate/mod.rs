@@ -1,0 +1,289 @@
+//! The aggregate functions: their names, descriptions and result types.
+//!
+//! To add one, write its variant of [`AggregateFunction`], its row of [`TABLE`], and its accumulator in
+//! `operators::aggregate`.
+
+mod types;
+
+use streamkeeper_types::schema::{DataType, TypeKind};
+
+use self::AggregateFunction as F;
+use self::types::{
+    any, averaged, concatenated, counted, gathered, listed, of_bitmaps, of_numbers, optional, ordered_type,
+    part, ranked, sampled, shares, summed, summed_or_zero,
+};
+
+/// The aggregate functions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum AggregateFunction {
+    /// `COUNT(*)` (no argument) and `COUNT(x)`.
+    Count,
+    /// `SUM`: NULL of no values.
+    Sum,
+    /// `$SUM0`: 0 of no values.
+    Sum0,
+    /// `AVG`: of the argument's type for integers (truncated) and floats, DECIMAL(38, max(6, s)) for decimals.
+    Avg,
+    /// `MIN`.
+    Min,
+    /// `MAX`.
+    Max,
+    /// `FIRST_VALUE`, NULLs ignored.
+    FirstValue,
+    /// `LAST_VALUE`, NULLs ignored.
+    LastValue,
+    /// `LISTAGG(x)`, `LISTAGG(x, separator)`.
+    ListAgg,
+    /// `STDDEV_POP`.
+    StddevPop,
+    /// `STDDEV_SAMP`, `STDDEV`.
+    StddevSamp,
+    /// `VAR_POP`.
+    VarPop,
+    /// `VAR_SAMP`, `VARIANCE`.
+    VarSamp,
+    /// `COLLECT`: a MULTISET.
+    Collect,
+    /// `ARRAY_AGG`.
+    ArrayAgg,
+    /// `JSON_ARRAYAGG`, of texts that are JSON.
+    JsonArrayAgg,
+    /// `JSON_OBJECTAGG`, of texts `"key":value`.
+    JsonObjectAgg,
+    /// `PERCENTILE(x, share)`, `PERCENTILE(x, ARRAY[share, …], frequency)`.
+    Percentile,
+    /// `BITMAP_BUILD_AGG`.
+    BitmapBuild,
+    /// `BITMAP_BUILD_CARDINALITY_AGG`.
+    BitmapBuildCardinality,
+    /// `BITMAP_AND_AGG`.
+    BitmapAnd,
+    /// `BITMAP_AND_CARDINALITY_AGG`.
+    BitmapAndCardinality,
+    /// `BITMAP_OR_AGG`.
+    BitmapOr,
+    /// `BITMAP_OR_CARDINALITY_AGG`.
+    BitmapOrCardinality,
+    /// `BITMAP_XOR_AGG`.
+    BitmapXor,
+    /// `BITMAP_XOR_CARDINALITY_AGG`.
+    BitmapXorCardinality,
+    /// `SINGLE_VALUE`: an error of more than one row.
+    SingleValue,
+    /// `ROW_NUMBER`.
+    RowNumber,
+    /// `RANK`.
+    Rank,
+    /// `DENSE_RANK`.
+    DenseRank,
+    /// `LAG(x, offset, default)`.
+    Lag,
+    /// `LEAD(x, offset, default)`.
+    Lead,
+    /// `NTILE(n)`.
+    Ntile,
+    /// `PERCENT_RANK`.
+    PercentRank,
+    /// `CUME_DIST`.
+    CumeDist,
+}
+
+/// One aggregate function.
+pub(crate) struct Aggregate {
+    /// Which.
+    pub(crate) function: F,
+    /// Its names in SQL; plans and errors use the first.
+    pub(crate) names: &'static [&'static str],
+    /// What it gives, for people.
+    pub(crate) about: &'static str,
+    /// The result's type, of the argument's; `None`: it does not take such an argument.
+    pub(crate) result: fn(&DataType) -> Option<DataType>,
+    /// It tells where a row stands among others, and so needs OVER.
+    pub(crate) needs_over: bool,
+}
+
+const fn row(
+    function: F,
+    names: &'static [&'static str],
+    about: &'static str,
+    result: fn(&DataType) -> Option<DataType>,
+) -> Aggregate {
+    Aggregate { function, names, about, result, needs_over: false }
+}
+
+/// A function that only OVER gives a meaning.
+const fn over(
+    function: F,
+    names: &'static [&'static str],
+    about: &'static str,
+    result: fn(&DataType) -> Option<DataType>,
+) -> Aggregate {
+    Aggregate { function, names, about, result, needs_over: true }
+}
+
+pub(crate) const TABLE: &[Aggregate] = &[
+    row(F::Count, &["COUNT"], "how many rows there are, or values that are not NULL", counted),
+    row(F::Sum, &["SUM"], "the sum", summed),
+    row(F::Sum0, &["$SUM0"], "the sum, 0 of no values", summed_or_zero),
+    row(F::Avg, &["AVG"], "the mean; of integers an integer", averaged),
+    row(F::Min, &["MIN"], "the least value", ordered_type),
+    row(F::Max, &["MAX"], "the greatest value", ordered_type),
+    row(F::FirstValue, &["FIRST_VALUE"], "the first value that is not NULL", any),
+    row(F::LastValue, &["LAST_VALUE"], "the last value that is not NULL", any),
+    row(F::ListAgg, &["LISTAGG"], "the texts one behind the other, with a separator", concatenated),
+    row(F::StddevPop, &["STDDEV_POP"], "the standard deviation of all values", averaged),
+    row(F::StddevSamp, &["STDDEV_SAMP", "STDDEV"], "the standard deviation of a sample", sampled),
+    row(F::VarPop, &["VAR_POP"], "the variance of all values", averaged),
+    row(F::VarSamp, &["VAR_SAMP", "VARIANCE"], "the variance of a sample", sampled),
+    row(F::Collect, &["COLLECT"], "the values as a multiset", gathered),
+    row(F::ArrayAgg, &["ARRAY_AGG"], "the values as an array, NULLs too", listed),
+    row(F::JsonArrayAgg, &["JSON_ARRAYAGG"], "the values as a JSON array", concatenated),
+    row(F::JsonObjectAgg, &["JSON_OBJECTAGG"], "the keys and values as a JSON object", concatenated),
+    row(F::Percentile, &["PERCENTILE"], "the value below which this share of all is", ranked),
+    row(F::BitmapBuild, &["BITMAP_BUILD_AGG"], "the numbers as a bitmap", of_numbers),
+    row(
+        F::BitmapBuildCardinality,
+        &["BITMAP_BUILD_CARDINALITY_AGG"],
+        "how many numbers there are",
+        of_numbers,
+    ),
+    row(F::BitmapAnd, &["BITMAP_AND_AGG"], "the numbers in all bitmaps", of_bitmaps),
+    row(
+        F::BitmapAndCardinality,
+        &["BITMAP_AND_CARDINALITY_AGG"],
+        "how many numbers are in all bitmaps",
+        of_bitmaps,
+    ),
+    row(F::BitmapOr, &["BITMAP_OR_AGG"], "the numbers in any bitmap", of_bitmaps),
+    row(
+        F::BitmapOrCardinality,
+        &["BITMAP_OR_CARDINALITY_AGG"],
+        "how many numbers are in any bitmap",
+        of_bitmaps,
+    ),
+    row(F::BitmapXor, &["BITMAP_XOR_AGG"], "the numbers in an odd count of bitmaps", of_bitmaps),
+    row(
+        F::BitmapXorCardinality,
+        &["BITMAP_XOR_CARDINALITY_AGG"],
+        "how many numbers are in an odd count of bitmaps",
+        of_bitmaps,
+    ),
+    row(F::SingleValue, &["SINGLE_VALUE"], "the only value; an error of more rows", any),
+    over(F::RowNumber, &["ROW_NUMBER"], "the number of the row, from 1", counted),
+    over(F::Rank, &["RANK"], "the number of the first of the rows that are equal to it", counted),
+    over(F::DenseRank, &["DENSE_RANK"], "how many different rows there are up to it", counted),
+    over(F::Lag, &["LAG"], "the value of a row before", optional),
+    over(F::Lead, &["LEAD"], "the value of a row behind", optional),
+    over(F::Ntile, &["NTILE"], "the number of the row's share of n equal ones", shares),
+    over(F::PercentRank, &["PERCENT_RANK"], "which part of the other rows is before it", part),
+    over(F::CumeDist, &["CUME_DIST"], "which part of all rows is not behind it", part),
+];
+
+/// The aggregate function of this name, in upper case.
+pub(crate) fn aggregate(name: &str) -> Option<&'static Aggregate> {
+    TABLE.iter().find(|aggregate| aggregate.names.contains(&name))
+}
+
+impl F {
+    /// All that is known of it.
+    fn row(self) -> &'static Aggregate {
+        TABLE.iter().find(|row| row.function == self).expect("every function has a row, which a test sees to")
+    }
+
+    /// Its name in SQL.
+    pub fn sql_name(self) -> &'static str {
+        self.row().names[0]
+    }
+
+    /// The type of the function's result for arguments of these types, or why it does not take them. A result that is
+    /// NOT NULL here becomes nullable with FILTER and in an aggregation without keys; COUNT never does.
+    ///
+    /// # Errors
+    /// A sentence that names the function and the argument's type.
+    pub fn return_type(self, args: &[DataType], distinct: bool) -> Result<DataType, String> {
+        let name = self.sql_name();
+        let arg = match (self, args) {
+            (Self::Count, []) if distinct => {
+                return Err("COUNT(DISTINCT *) is not valid; name a column".to_owned());
+            }
+            (Self::Count | Self::RowNumber | Self::Rank | Self::DenseRank, []) => {
+                return Ok(DataType::from(TypeKind::BigInt).not_null());
+            }
+            (Self::PercentRank | Self::CumeDist, []) => {
+                return Ok(DataType::from(TypeKind::Double).not_null());
+            }
+            (Self::RowNumber | Self::Rank | Self::DenseRank | Self::PercentRank | Self::CumeDist, _) => {
+                return Err(format!("{name} takes no argument"));
+            }
+            (Self::Lag | Self::Lead, [arg, ..]) if args.len() <= 3 => arg,
+            (Self::Percentile, [arg, shares, ..]) if args.len() <= 3 => {
+                let several = matches!(shares.kind, TypeKind::Array(_));
+                return ranked(arg)
+                    .map(|one| if several { TypeKind::Array(Box::new(one)).into() } else { one })
+                    .ok_or_else(|| format!("{name} does not take an argument of type {}", arg.kind));
+            }
+            (Self::BitmapBuild | Self::BitmapAnd | Self::BitmapOr | Self::BitmapXor, [arg])
+                if (self.row().result)(arg).is_some() =>
+            {
+                return Ok(TypeKind::Bitmap.into());
+            }
+            (_, [arg]) => arg,
+            (Self::ListAgg, [arg, separator]) if concatenated(separator).is_some() => arg,
+            (Self::ListAgg, _) => {
+                return Err("LISTAGG takes a STRING and a STRING literal separator".to_owned());
+            }
+            _ => return Err(format!("{name} takes one argument, not {}", args.len())),
+        };
+        let result = (self.row().result)(arg);
+        result.ok_or_else(|| format!("{name} does not take an argument of type {}", arg.kind))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_function_has_a_row() {
+        // The compiler asks for a new variant here.
+        let next = |function| match function {
+            F::Count => Some(F::Sum),
+            F::Sum => Some(F::Sum0),
+            F::Sum0 => Some(F::Avg),
+            F::Avg => Some(F::Min),
+            F::Min => Some(F::Max),
+            F::Max => Some(F::FirstValue),
+            F::FirstValue => Some(F::LastValue),
+            F::LastValue => Some(F::ListAgg),
+            F::ListAgg => Some(F::StddevPop),
+            F::StddevPop => Some(F::StddevSamp),
+            F::StddevSamp => Some(F::VarPop),
+            F::VarPop => Some(F::VarSamp),
+            F::VarSamp => Some(F::Collect),
+            F::Collect => Some(F::ArrayAgg),
+            F::ArrayAgg => Some(F::JsonArrayAgg),
+            F::JsonArrayAgg => Some(F::JsonObjectAgg),
+            F::JsonObjectAgg => Some(F::Percentile),
+            F::Percentile => Some(F::BitmapBuild),
+            F::BitmapBuild => Some(F::BitmapBuildCardinality),
+            F::BitmapBuildCardinality => Some(F::BitmapAnd),
+            F::BitmapAnd => Some(F::BitmapAndCardinality),
+            F::BitmapAndCardinality => Some(F::BitmapOr),
+            F::BitmapOr => Some(F::BitmapOrCardinality),
+            F::BitmapOrCardinality => Some(F::BitmapXor),
+            F::BitmapXor => Some(F::BitmapXorCardinality),
+            F::BitmapXorCardinality => Some(F::SingleValue),
+            F::SingleValue => Some(F::RowNumber),
+            F::RowNumber => Some(F::Rank),
+            F::Rank => Some(F::DenseRank),
+            F::DenseRank => Some(F::Lag),
+            F::Lag => Some(F::Lead),
+            F::Lead => Some(F::Ntile),
+            F::Ntile => Some(F::PercentRank),
+            F::PercentRank => Some(F::CumeDist),
+            F::CumeDist => None,
+        };
+        let all: Vec<F> = std::iter::successors(Some(F::Count), |function| next(*function)).collect();
+        assert_eq!(all, TABLE.iter().map(|row| row.function).collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,105 @@
+//! Creates the accumulator of each aggregate function.
+
+use arrow::datatypes::DataType as ArrowType;
+use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_types::schema::DataType;
+
+use super::{Accumulator, bitmap, counted as by_count, extreme, lag, ordered, percentile, sum, variance};
+use crate::plan::spec::{AggregateCall, AggregateFunction as F};
+
+/// What an accumulator is made for.
+struct New {
+    function: F,
+    arguments: Vec<ArrowType>,
+    result: ArrowType,
+    /// Rows may be taken back.
+    retract: bool,
+}
+
+impl New {
+    fn argument(&self) -> OperatorResult<&ArrowType> {
+        self.arguments
+            .first()
+            .ok_or_else(|| OperatorError::fatal(format!("{:?} needs an argument", self.function)))
+    }
+}
+
+/// The accumulator of a call, without what DISTINCT puts before it.
+pub(super) fn accumulator(call: &AggregateCall, retract: bool) -> OperatorResult<Box<dyn Accumulator>> {
+    if let Some(function) = &call.of_user {
+        return Ok(Box::new(super::of_user::OfUser::new(function.clone(), call.data_type.to_arrow())));
+    }
+    let arguments = call.arg_types.iter().map(DataType::to_arrow).collect();
+    let new = &New { function: call.function, arguments, result: call.data_type.to_arrow(), retract };
+    match new.function {
+        F::Count => Ok(Box::new(sum::Count::default())),
+        F::Sum => sum::sum(new.argument()?, new.result.clone(), false),
+        F::Sum0 => sum::sum(new.argument()?, new.result.clone(), true),
+        F::Avg => sum::avg(new.argument()?, new.result.clone()),
+        F::Min => {
+            if new.retract {
+                by_counts(new, by_count::Give::Min)
+            } else {
+                extreme::extreme(new.argument()?, false)
+            }
+        }
+        F::Max => {
+            if new.retract {
+                by_counts(new, by_count::Give::Max)
+            } else {
+                extreme::extreme(new.argument()?, true)
+            }
+        }
+        F::FirstValue => picked(new, ordered::Pick::First),
+        F::LastValue => picked(new, ordered::Pick::Last),
+        F::ListAgg => in_order(new, ordered::Pick::Joined),
+        F::StddevPop | F::StddevSamp | F::VarPop | F::VarSamp => spread(new),
+        F::Collect => by_counts(new, by_count::Give::All(new.result.clone())),
+        F::ArrayAgg => in_order(new, ordered::Pick::All),
+        F::JsonArrayAgg => in_order(new, ordered::Pick::JsonArray),
+        F::JsonObjectAgg => in_order(new, ordered::Pick::JsonObject),
+        F::Percentile => Ok(Box::new(percentile::Percentile::new(&new.result)?)),
+        F::BitmapBuild => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Any, false))),
+        F::BitmapBuildCardinality => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Any, true))),
+        F::BitmapAnd => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::All, false))),
+        F::BitmapAndCardinality => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::All, true))),
+        F::BitmapOr => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Any, false))),
+        F::BitmapOrCardinality => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Any, true))),
+        F::BitmapXor => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Odd, false))),
+        F::BitmapXorCardinality => Ok(Box::new(bitmap::Bitmaps::new(bitmap::Holds::Odd, true))),
+        F::SingleValue => in_order(new, ordered::Pick::Only),
+        F::RowNumber | F::Rank | F::DenseRank => numbered(new),
+        F::Lag => Ok(Box::new(lag::Lag::new(new.argument()?)?)),
+        F::Lead | F::Ntile | F::PercentRank | F::CumeDist => whole_partition(new),
+    }
+}
+
+/// Where rows are numbered as they come, each number is a count: see [`crate::operators::over`].
+fn numbered(_: &New) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(sum::Count::default()))
+}
+
+fn whole_partition(new: &New) -> OperatorResult<Box<dyn Accumulator>> {
+    Err(OperatorError::fatal(format!("{} is known only when all rows are", new.function.sql_name())))
+}
+
+fn by_counts(new: &New, give: by_count::Give) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(by_count::Counted::new(new.argument()?, give)?))
+}
+
+fn in_order(new: &New, pick: ordered::Pick) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(ordered::Ordered::new(new.argument()?, pick)?))
+}
+
+fn picked(new: &New, pick: ordered::Pick) -> OperatorResult<Box<dyn Accumulator>> {
+    let argument = new.argument()?;
+    Ok(if new.retract {
+        Box::new(ordered::Ordered::new(argument, pick)?)
+    } else {
+        Box::new(ordered::Kept::new(argument, pick)?)
+    })
+}
+
+fn spread(new: &New) -> OperatorResult<Box<dyn Accumulator>> {
+    Ok(Box::new(variance::Variance::new(new.function, new.result.clone())))
+}

@@ -1,0 +1,40 @@
+//! The plan of an INSERT, or of a SELECT whose rows go to a client.
+
+use std::sync::Arc;
+
+use sqlparser::tokenizer::Span;
+use streamkeeper_connectors::collect::CollectSink;
+use streamkeeper_dataflow::results::Results;
+
+use super::{Plan, Table};
+use crate::parser::OnConflict;
+
+/// One INSERT: rows of `plan` into `table`. The plan's columns are the table's physical columns.
+#[derive(Debug, Clone)]
+pub(crate) struct SinkPlan {
+    pub(crate) table: Arc<Table>,
+    pub(crate) plan: Plan,
+    /// The query's types allow a NULL for a NOT NULL column.
+    pub(crate) may_be_null: bool,
+    /// Where the INSERT stands in the text.
+    pub(crate) span: Span,
+    /// What is done with several rows of one primary key.
+    pub(crate) on_conflict: Option<OnConflict>,
+    /// Its rows take the place of those that are there.
+    pub(crate) overwrites: bool,
+    /// Physical columns that the INSERT does not name.
+    pub(crate) unnamed: Vec<usize>,
+    /// Takes the rows in place of the table's connector.
+    pub(crate) collect: Option<Collect>,
+}
+
+/// Who takes the rows of a SELECT.
+#[derive(Debug, Clone)]
+pub(crate) enum Collect {
+    /// Somebody in this process, from all subtasks.
+    Consumer(CollectSink),
+    /// The same, for whom changes are of no use where there are final rows.
+    Reader(CollectSink),
+    /// A client that fetches them from the process in which the sink's only subtask runs.
+    Client(Results),
+}
