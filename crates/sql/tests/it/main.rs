@@ -17,6 +17,7 @@ mod join_temporal;
 mod join_window;
 mod large;
 mod late_rows;
+mod layers;
 mod live_config;
 mod match_recognize;
 mod over;

@@ -1,0 +1,145 @@
+//! Imports run in one direction inside `sql` and `connectors`.
+//!
+//! Each list names all top-level modules of a crate, from the lowest layer up. A module may use the modules of
+//! earlier entries. Modules that share an entry may use each other. Comments and inline unit tests are
+//! not checked.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const SQL: &[&str] = &[
+    "zone",
+    "error",
+    "planning",
+    "batch_size",
+    "gather",
+    "integer_columns",
+    "parser",
+    "models",
+    "catalog",
+    // An expression can call a UDF, and a UDF types and casts its argument expressions.
+    "expr udf",
+    "plan",
+    "optimizer",
+    "binder",
+    "operators",
+    "physical",
+    "explain",
+    "config",
+    "session",
+];
+
+const CONNECTORS: &[&str] = &[
+    "api",
+    // Shared by several connectors.
+    "column_types",
+    "pace",
+    "reloaded",
+    "split_queue",
+    "tls",
+    // The connectors.
+    "blackhole",
+    "collect",
+    "datagen",
+    "db",
+    "elasticsearch",
+    "faker",
+    "filesystem",
+    "iceberg",
+    "kafka",
+    "openai",
+    "print",
+    "zookeeper",
+    // The list of connectors, and its public entry points.
+    "registry",
+    "catalog",
+    "connector",
+    "table",
+];
+
+#[test]
+fn sql_has_no_backward_imports() {
+    assert_eq!(violations("sql", SQL), BTreeSet::new());
+}
+
+#[test]
+fn connectors_have_no_backward_imports() {
+    assert_eq!(violations("connectors", CONNECTORS), BTreeSet::new());
+}
+
+#[test]
+fn a_backward_import_is_reported() {
+    let reversed: Vec<&str> = SQL.iter().rev().copied().collect();
+    assert!(violations("sql", &reversed).contains("session/mod.rs uses `binder`"));
+}
+
+#[test]
+fn modules_are_found_in_paths_and_groups_but_not_in_comments() {
+    let source = "use crate::{a::{self, X}, b,\n c::Y};\n/// See [`crate::d`].\nfn f() { crate::e::g() }";
+    assert_eq!(used_modules(source), ["a", "b", "c", "e"]);
+}
+
+/// The uses of a higher layer, and the modules that have no layer.
+fn violations(name: &str, layers: &[&str]) -> BTreeSet<String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src");
+    let layer = |module: &str| layers.iter().position(|entry| entry.split(' ').any(|known| known == module));
+    let mut violations = BTreeSet::new();
+    for file in rust_files(&root) {
+        let path = file.strip_prefix(&root).unwrap().to_str().unwrap();
+        let module = path.split(['/', '.']).next().unwrap();
+        if module == "lib" {
+            continue;
+        }
+        let Some(own) = layer(module) else {
+            violations.insert(format!("`{module}` has no layer: add it to the list in this test"));
+            continue;
+        };
+        for used in used_modules(&fs::read_to_string(&file).unwrap()) {
+            // A name without a layer is a re-export of `lib.rs`, which is above all modules.
+            if layer(&used).is_none_or(|other| other > own) {
+                violations.insert(format!("{path} uses `{used}`"));
+            }
+        }
+    }
+    violations
+}
+
+fn rust_files(path: &Path) -> Vec<PathBuf> {
+    if path.is_dir() {
+        fs::read_dir(path).unwrap().flat_map(|entry| rust_files(&entry.unwrap().path())).collect()
+    } else if path.extension().is_some_and(|extension| extension == "rs") {
+        vec![path.to_owned()]
+    } else {
+        Vec::new()
+    }
+}
+
+/// The first segment of each path that starts with `crate::`.
+fn used_modules(source: &str) -> Vec<String> {
+    let product = source.lines().take_while(|line| *line != "mod tests {");
+    let code: Vec<&str> = product.filter(|line| !line.trim_start().starts_with("//")).collect();
+    let first_segment = |path: &str| -> String {
+        path.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
+    };
+    let mut modules = Vec::new();
+    for path in code.join("\n").split("crate::").skip(1) {
+        let Some(group) = path.strip_prefix('{') else {
+            modules.push(first_segment(path));
+            continue;
+        };
+        modules.push(first_segment(group));
+        let mut depth = 0;
+        for (at, c) in group.char_indices() {
+            match c {
+                '{' => depth += 1,
+                '}' if depth == 0 => break,
+                '}' => depth -= 1,
+                ',' if depth == 0 => modules.push(first_segment(&group[at + 1..])),
+                _ => {}
+            }
+        }
+    }
+    modules.retain(|module| !module.is_empty());
+    modules
+}
