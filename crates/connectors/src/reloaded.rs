@@ -51,6 +51,7 @@ pub(crate) const OPTIONS: &[Declared] = &[
 ];
 
 /// Whether an option says how a copy is kept, so that whoever gives it wants one.
+#[cfg(feature = "db")]
 pub(crate) fn is_of_copy(option: &str) -> bool {
     option.starts_with("lookup.full-cache.")
 }

@@ -11,6 +11,7 @@ use streamkeeper_net::certificates::{self, HostCheck};
 
 /// What is asked of a server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(not(feature = "db"), allow(dead_code, reason = "only databases use all modes"))]
 pub(crate) enum Mode {
     Disable,
     /// If it has TLS; whoever it is.
