@@ -45,6 +45,7 @@ const FILES: &[(&str, &str)] = files![
     "rows.js",
     "rules.js",
     "savepoints.js",
+    "secrets.js",
     "sections.js",
     "session.js",
     "settings.js",

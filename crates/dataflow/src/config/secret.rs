@@ -251,6 +251,21 @@ mod tests {
         }
     }
 
+    /// The web UI redacts scripts with its own implementation, which is tested against the same file.
+    #[test]
+    fn redaction_matches_the_shared_cases() {
+        let cases: serde_json::Value = serde_json::from_str(include_str!("secret_cases.json")).unwrap();
+        for case in cases["redacted"].as_array().unwrap() {
+            let (text, expected) = (case[0].as_str().unwrap(), case[1].as_str().unwrap());
+            assert_eq!(hidden(text), expected, "{text}");
+            assert_eq!(hidden(expected), expected, "redaction is idempotent");
+        }
+        for case in cases["unchanged"].as_array().unwrap() {
+            let text = case.as_str().unwrap();
+            assert_eq!(hidden(text), text);
+        }
+    }
+
     #[test]
     fn passwords_of_urls_are_not_shown() {
         for (value, shown_value) in [

@@ -6,7 +6,8 @@ import { ask, freshId, own, post } from "./api.js";
 import { button, el, field, link, patch, strip, table } from "./dom.js";
 import { help, known, read } from "./help.js";
 import { remember } from "./history.js";
-import { HIDDEN, keep, kept, withoutSecrets } from "./kept.js";
+import { keep, kept } from "./kept.js";
+import { HIDDEN, findMask, withoutSecrets } from "./secrets.js";
 import { upgrade } from "./operations.js";
 import { Query } from "./query.js";
 import { results } from "./results.js";
@@ -137,9 +138,9 @@ const configure = ({ spec }) => {
 };
 
 const perform = async () => {
-  const hidden = script.value.indexOf(HIDDEN);
-  if (hidden >= 0) {
-    code.mark(hidden, hidden + HIDDEN.length);
+  const mask = findMask(script.value);
+  if (mask) {
+    code.mark(...mask);
     throw new Error(`Passwords are not shown: write them again where ${HIDDEN} stands.`);
   }
   const planned = await post(own("sql"), { script: script.value });

@@ -1,6 +1,7 @@
 // Scripts that were run from this browser, without their passwords.
 
-import { keep, kept, withoutSecrets } from "./kept.js";
+import { keep, kept } from "./kept.js";
+import { withoutSecrets } from "./secrets.js";
 
 const MOST = 40;
 /** A longer script is not remembered. */

@@ -2,16 +2,6 @@
 
 const PREFIX = "streamkeeper.";
 
-/** Options of SQL whose values are secrets, as the server knows them: they are kept no longer than the tab. One may have no end yet. */
-const SECRET =
-  /('[^'\n]*(?:password|secret|api-?key|account\.key|auth-params|basic-auth|jaas\.config|token|credential|zookeeper\.sasl|zookeeper\.digest)[^'\n]*'\s*=\s*)'(?:[^']|'')*(?:'|$)/gi;
-const IN_URL = /(:\/\/[^\s:/'@]+:)[^\s@/']+@/g;
-
-export const HIDDEN = "'******'";
-
-/** A script without the passwords in it. */
-export const withoutSecrets = (script) => script.replace(SECRET, `$1${HIDDEN}`).replace(IN_URL, "$1******@");
-
 const memory = new Map();
 
 /** `storage`: `localStorage`, which stays, or `sessionStorage`, which goes with the tab. */
