@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import duckdb
 import numpy
 import pandas
+
 import streamkeeper
 
 if TYPE_CHECKING:

@@ -84,7 +84,7 @@ class Cluster:
 
     def __init__(self, binary: Path, directory: Path, manifests: list[dict]) -> None:
         self.binary, self.directory = binary, directory
-        self.login = {}
+        self.login: dict[str, str] = {}
         self.pods: dict[str, Pod] = {}
         self.maps = {each["metadata"]["name"]: each["data"] for each in manifests if each["kind"] == "ConfigMap"}
         for each in manifests:
@@ -109,7 +109,7 @@ class Cluster:
         (pod.directory / "hosts").write_text(self.names)
         for mount in pod.container["volumeMounts"]:
             place = pod.directory / mount["name"]
-            described = next((each for each in pod.spec["volumes"] if each["name"] == mount["name"]), {})
+            described: dict = next((each for each in pod.spec["volumes"] if each["name"] == mount["name"]), {})
             if "persistentVolumeClaim" in described:  # One for all of them.
                 place = self.directory / described["persistentVolumeClaim"]["claimName"]
             place.mkdir(exist_ok=True)
@@ -227,6 +227,7 @@ def survive(cluster: Cluster) -> None:
     job = json.loads(cluster.client("run", "-m", "streamkeeper:8081", "--detached", "--json", "-e", JOB))["jobid"]
     for pod in pods:
         time.sleep(3)
+        assert pod.process is not None
         pod.process.send_signal(signal.SIGKILL)
         pod.process.wait()
         cluster.start(pod)

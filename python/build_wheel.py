@@ -12,10 +12,9 @@ import os
 import re
 import struct
 import subprocess
+import tomllib
 import zipfile
 from pathlib import Path
-
-import tomllib
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent

@@ -52,7 +52,7 @@ class Bench:
 
     def start_postgres(self) -> None:
         os.chmod(self.directory, 0o777)
-        how = {"user": "postgres" if os.getuid() == 0 else None, "cwd": self.directory, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        how: dict = {"user": "postgres" if os.getuid() == 0 else None, "cwd": self.directory, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         subprocess.run([f"{self.args.postgres}/initdb", "-D", "pg", "-U", "postgres", "-A", "trust"], check=True, **how)
         self.servers.append(subprocess.Popen([f"{self.args.postgres}/postgres", "-D", "pg", "-p", str(self.theirs), "-h", "127.0.0.1", "-k", self.directory,
                                               "-c", "shared_buffers=512MB", "-c", "max_wal_size=4GB"], **how))
@@ -65,6 +65,7 @@ class Bench:
         cluster = subprocess.Popen([*command, *(part for key in keys for part in ("--set", key))], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
         self.servers.append(cluster)
         try:
+            assert cluster.stdout is not None
             cluster.stdout.readline()
             numbers = "(k INT NOT NULL, amount BIGINT) WITH ('connector' = 'datagen', 'fields.amount.min' = '0', 'fields.amount.max' = '999'"
             self.sql(self.ours, f"CREATE TABLE every {numbers}, 'rows-per-second' = '{UNLIMITED}', 'fields.k.kind' = 'sequence', 'fields.k.start' = '1', "
@@ -120,7 +121,7 @@ class Bench:
             micros += [int(line.split()[2]) for line in read(path).splitlines()]
             os.remove(path)
         micros.sort()
-        return f"{float(re.search(r'tps = ([0-9.]+)', said).group(1)):,.0f} lookups/s, p99 {micros[len(micros) * 99 // 100] / 1000:.2f} ms"
+        return f"{float(re.findall(r'tps = ([0-9.]+)', said)[0]):,.0f} lookups/s, p99 {micros[len(micros) * 99 // 100] / 1000:.2f} ms"
 
     def measure(self, what: str, port: int, reads: str) -> float:
         """Prints and gives the rows a second of the stream that runs, beside some reads."""

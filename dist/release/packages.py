@@ -119,7 +119,7 @@ def rpm(release: Release) -> list[Path]:
         for key, value in known.items():
             filled = filled.replace(f"@{key}@", value)
         spec.write_text(filled)
-        command = ["rpmbuild", "-bb", "--target", f"{release.machine}-linux", "--define", f"_topdir {directory}/made", "--define", f"_binary_payload w{release.level}.gzdio", spec]
+        command = ["rpmbuild", "-bb", "--target", f"{release.machine}-linux", "--define", f"_topdir {directory}/made", "--define", f"_binary_payload w{release.level}.gzdio", str(spec)]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise SystemExit(done.stderr)

@@ -14,7 +14,7 @@ def binary() -> str:
         return named
     # Where pip puts commands: in an environment, for a user, and with `pip install --target`.
     package = Path(__file__).resolve().parent
-    places = [sysconfig.get_path("scripts"), sysconfig.get_path("scripts", f"{os.name}_user"), package.parent / "bin"]
+    places = [sysconfig.get_path("scripts"), sysconfig.get_path("scripts", f"{os.name}_user"), str(package.parent / "bin")]
     for place in places:
         command = Path(place, "streamkeeper")
         if command.is_file():

@@ -14,7 +14,7 @@ import select
 import signal
 import socket
 import sys
-from typing import NoReturn
+from typing import Any, NoReturn
 
 # Standard input, output and error.
 STREAMS = 3
@@ -51,8 +51,8 @@ def serve(path: str, modules: list[str]) -> None:
                     os.kill(launchers[each], signal.SIGKILL)
                 elif each == listener.fileno():
                     launcher, _ = listener.accept()
-                    if process := begin(launcher, listener):
-                        copies[os.pidfd_open(process)] = process, launcher
+                    if child := begin(launcher, listener):
+                        copies[os.pidfd_open(child)] = child, launcher
 
 
 def begin(launcher: socket.socket, listener: socket.socket) -> int | None:
@@ -71,7 +71,7 @@ def begin(launcher: socket.socket, listener: socket.socket) -> int | None:
     return process
 
 
-def become(request: dict[str, object], streams: list[int]) -> NoReturn:
+def become(request: dict[str, Any], streams: list[int]) -> NoReturn:
     """Runs a program in this process, as `python -c` does."""
     code = 1
     try:

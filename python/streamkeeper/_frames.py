@@ -6,7 +6,7 @@ import os
 import re
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _BATCH_ROWS = 1 << 16
 
 
-def as_arrow(frame: object) -> pa.Table:
+def as_arrow(frame: Any) -> pa.Table:
     """A table of any library as Arrow's."""
     if type(frame).__module__.partition(".")[0] == "pandas":
         index = getattr(frame, "index", None)

@@ -14,7 +14,7 @@ import threading
 import time
 import warnings
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import pyarrow as pa
 
@@ -23,6 +23,7 @@ from ._errors import from_output
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+    from io import BufferedReader, BufferedWriter
     from typing import NoReturn
 
 # As much as the kernel gives to a pipe of a plain user.
@@ -47,15 +48,18 @@ class Process:
             # Ctrl-C is for this interpreter, which ends the process then.
             start_new_session=True,
         )
+        self._stdin = cast("BufferedWriter", self._process.stdin)
+        self._stdout = cast("BufferedReader", self._process.stdout)
+        self._stderr = cast("BufferedReader", self._process.stderr)
         with contextlib.suppress(OSError, AttributeError):  # A small pipe is slower, no more.
-            fcntl.fcntl(self._process.stdout, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+            fcntl.fcntl(self._stdout, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         self._told: deque[str] = deque(maxlen=_TOLD_LINES)
         self.progress = ""
         self._listener = threading.Thread(target=self._listen, name="streamkeeper", daemon=True)
         self._listener.start()
 
     def _listen(self) -> None:
-        for line in self._process.stderr:
+        for line in self._stderr:
             text = line.decode(errors="replace").rstrip("\n")
             # `    10 s  RUNNING  in 1,000 rows …`
             seconds, unit, rest = text.strip().partition(" s  ")
@@ -69,14 +73,14 @@ class Process:
         import select
 
         poll = select.poll()
-        poll.register(self._process.stdout, select.POLLIN | select.POLLHUP)
+        poll.register(self._stdout, select.POLLIN | select.POLLHUP)
         return bool(poll.poll(max(timeout, 0) * 1000))
 
     def next_stream(self) -> pa.RecordBatchStreamReader | None:
         """The next result; None when the command has ended well without another one."""
         try:
-            if self._process.stdout.peek(1):
-                return pa.ipc.open_stream(self._process.stdout)
+            if self._stdout.peek(1):
+                return pa.ipc.open_stream(self._stdout)
         except pa.ArrowInvalid:
             self.fail()
         except BaseException:
@@ -103,7 +107,7 @@ class Process:
     def fail(self) -> NoReturn:
         """Raises why the output ended too soon."""
         # Whoever is not done by now has nobody to write to any more.
-        self._process.stdout.close()
+        self._stdout.close()
         try:
             self.finish()
         finally:
@@ -119,7 +123,7 @@ class Process:
                 self._process.send_signal(signal.SIGINT)
         # It may be about to write rows, which then has to fail.
         with contextlib.suppress(OSError):
-            self._process.stdout.close()
+            self._stdout.close()
         try:
             self._process.wait(max(until - time.monotonic(), 0))
         except subprocess.TimeoutExpired:
@@ -129,7 +133,7 @@ class Process:
 
     def _close(self) -> None:
         self._listener.join(timeout=1)
-        for stream in (self._process.stdin, self._process.stdout, self._process.stderr):
+        for stream in (self._stdin, self._stdout, self._stderr):
             with contextlib.suppress(OSError):
                 stream.close()
 

@@ -102,7 +102,7 @@ class Result:
 
     def _fetch(self) -> pa.RecordBatch | None:
         """The next batch; None at the end."""
-        if self._is_whole:
+        if self._is_whole or self._reader is None:
             return None
         try:
             batch = self._reader.read_next_batch()
@@ -204,8 +204,8 @@ def _rows(batches: list[pa.RecordBatch]) -> Iterator[Row]:
             for kind, *values in zip(*columns, strict=True):
                 yield Row(names[1:], tuple(values), kind)
         else:
-            for values in zip(*columns, strict=True):
-                yield Row(names, values)
+            for row in zip(*columns, strict=True):
+                yield Row(names, row)
 
 
 def _cells(table: pa.Table) -> list[list[str]]:

@@ -24,9 +24,13 @@ from typing import TYPE_CHECKING, get_type_hints
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-    from typing import BinaryIO, Self
+    from typing import Any, BinaryIO, Self
 
-    Convert = Callable[[object], object] | None
+    Convert = Callable[[Any], Any] | None
+
+    # The bootstrap code defines these before it executes this file.
+    stream: BinaryIO
+    paths: list[str]
 
 HERE = "<streamkeeper>"
 
@@ -166,7 +170,7 @@ class AggregateFunction(UserDefinedFunction):
 class Function:
     """A function with its types."""
 
-    def __init__(self, kind: str, f: object, result: object, arguments: object, deterministic: bool | None, pandas: bool) -> None:
+    def __init__(self, kind: str, f: Any, result: Any, arguments: Any, deterministic: bool | None, pandas: bool) -> None:
         self.kind, self.f, self.result, self.pandas = kind, f, result, pandas
         self.arguments = [arguments] if isinstance(arguments, str) else arguments
         whole = isinstance(f, UserDefinedFunction)
@@ -193,7 +197,7 @@ def udf(
     name: str | None = None,
     func_type: str = "general",
     udf_type: str | None = None,
-) -> object:
+) -> Any:
     pandas = "pandas" in (func_type, udf_type)
     make = lambda f: Function("scalar", f, result_type, input_types, deterministic, pandas)
     return make if f is None else make(f)
@@ -237,7 +241,7 @@ class _Pyflink:
 
     def find_spec(self, name: str, path: object, target: object = None) -> importlib.machinery.ModuleSpec | None:
         if name.split(".")[0] == "pyflink":
-            return importlib.machinery.ModuleSpec(name, self, is_package=True)
+            return importlib.machinery.ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
         return None
 
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> None:
@@ -267,7 +271,7 @@ def load(target: str) -> Function:
     found = getattr(importlib.import_module(module), name)
     if isinstance(found, Function):
         return found
-    annotation = _ANNOTATED.get(get_type_hints(found).get("return")) if inspect.isfunction(found) else None
+    annotation = _ANNOTATED.get(get_type_hints(found).get("return", object)) if inspect.isfunction(found) else None
     if annotation is None:
         raise TypeError(f"{target} has no result type: decorate it with @udf(result_type=DataTypes.…())")
     return udf(found, result_type=annotation)
@@ -309,7 +313,7 @@ def to_arrow(data_type: pyarrow.DataType) -> Convert:
     if types.is_struct(data_type):
         names, parts = [field.name for field in data_type], [to_arrow(field.type) for field in data_type]
 
-        def structure(value: object) -> tuple[object, ...]:
+        def structure(value: Any) -> tuple[object, ...]:
             values = [value.get(name) for name in names] if isinstance(value, dict) else list(value)
             if len(values) != len(parts):
                 raise ValueError(f"a row of {len(values)} values, where {len(parts)} are declared: {value!r}")
@@ -354,7 +358,7 @@ def evaluate(function: Function, columns: list[pyarrow.Array], rows: int, result
     return pyarrow.array(given if convert is None else [_apply(convert, value) for value in given], type=result)
 
 
-def table_rows(given: object, width: int) -> list[object]:
+def table_rows(given: Any, width: int) -> list[object]:
     """The rows that a table function gave for one row: a row alone, or any number of them; a value alone is a row of one column."""
     if given is None:
         return []
@@ -385,7 +389,7 @@ class Call:
     HEAD = struct.Struct(">III")
 
     def __init__(self) -> None:
-        self.functions: dict[str, tuple[Function, object]] = {}
+        self.functions: dict[str, tuple[Function, pyarrow.Schema]] = {}
 
     def __call__(self, content: bytes) -> bytes:
         rows, name, schema = self.HEAD.unpack_from(content)
