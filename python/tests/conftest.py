@@ -1,9 +1,8 @@
-"""Queries run by the command that $STREAMKEEPER_BINARY names, or that was built last."""
+"""The package finds the binary under test through $STREAMKEEPER_BINARY, which the harness sets."""
 
-import os
-import sys
-from pathlib import Path
+import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "python"))
-os.environ.setdefault("STREAMKEEPER_BINARY", str(ROOT / "target/debug/streamkeeper"))
+
+@pytest.fixture(scope="session", autouse=True)
+def require_binary(binary):
+    return binary

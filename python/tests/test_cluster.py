@@ -1,7 +1,6 @@
 """A cluster that asks for a login."""
 
 import json
-import os
 import subprocess
 import time
 import urllib.request
@@ -10,18 +9,16 @@ import pandas
 import pytest
 
 import streamkeeper as sk
-
-LOW, HIGH = map(int, os.environ.get("TEST_PORTS", "37000-37999").split("-"))
+from server import free_port
 
 
 @pytest.fixture(scope="module")
-def address(tmp_path_factory):
+def address(binary, tmp_path_factory):
     directory = tmp_path_factory.mktemp("cluster")
-    binary = os.environ["STREAMKEEPER_BINARY"]
     users = directory / "users"
     subprocess.run([binary, "user", "add", "ann", "--role", "operate", "--file", users], input="open sesame\n", text=True, check=True, capture_output=True)
-    rest, keeper = LOW + 101, LOW + 102
-    settings = {"rest.port": rest, "jobmanager.rpc.port": LOW + 103, "security.rest.users": users}
+    rest, keeper = free_port(), free_port()
+    settings = {"rest.port": rest, "jobmanager.rpc.port": free_port(), "security.rest.users": users}
     command = [binary, "standalone", "--data-dir", directory / "data", "--zookeeper-port", str(keeper)]
     with open(directory / "log", "w") as log:
         process = subprocess.Popen([*command, *(part for each in settings.items() for part in ("--set", "{}={}".format(*each)))], stdout=log, stderr=log)

@@ -1,0 +1,52 @@
+"""A job whose state cannot spill fails with an explanation before it exhausts its TaskManager's memory.
+
+The process and its other job survive. The test needs `prlimit` from util-linux.
+"""
+
+import re
+import subprocess
+
+from harness.checks import check
+from processes import Cluster
+
+JOB = """SET 'pipeline.name' = '{name}';
+SET 'execution.checkpointing.interval' = '{interval}';
+CREATE TEMPORARY TABLE ticks (n BIGINT, text AS CAST(n AS STRING) || REPEAT('.', 4000)) WITH ('connector' = 'datagen', 'rows-per-second' = '{rate}');
+CREATE TEMPORARY TABLE seen (n BIGINT) WITH ('connector' = 'blackhole');
+INSERT INTO seen {query};"""
+STEADY = "SELECT COUNT(*) FROM ticks GROUP BY n"
+GREEDY = "SELECT CHAR_LENGTH(text) FROM (SELECT text, ROW_NUMBER() OVER (ORDER BY n) AS place FROM ticks) WHERE place <= 100000000"
+# What the process may have beyond what it has reserved when the jobs come.
+ROOM = 512 << 20
+
+
+def subtasks(cluster, job):
+    return [subtask for vertex in cluster.job(job)["vertices"] for subtask in vertex["subtasks"]]
+
+
+def rows(cluster, job):
+    return max(subtask["metrics"].get("numRecordsIn", 0) for subtask in subtasks(cluster, job))
+
+
+def test_only_the_greedy_job_fails(binary, directory, cleanup):
+    keys = ["taskmanager.memory.managed.size=128m", f"io.tmp.dirs={directory}"]
+    cluster = Cluster(binary, f"keeper:{binary}", directory, job_managers=1, task_managers=1, slots=2, keys=keys)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+    steady = cluster.submit(JOB.format(name="steady", interval="200 ms", rate=100, query=STEADY))
+    cluster.wait_running(steady)
+    process = cluster.running["tm0"]
+    with open(f"/proc/{process.pid}/status") as status:
+        most = (int(re.search(r"VmSize:\s+(\d+) kB", status.read()).group(1)) << 10) + ROOM
+    subprocess.run(["prlimit", f"--pid={process.pid}", f"--as={most}:"], check=True)
+
+    greedy = cluster.submit(JOB.format(name="greedy", interval="1 h", rate=40_000, query=GREEDY))
+    cluster.until("the job fails", lambda: process.poll() is not None or cluster.job(greedy)["state"] == "FAILED", 300)
+    check(process.poll() is None, f"the TaskManager has died ({process.returncode})")
+    told = str(cluster.ask(f"/jobs/{greedy}/exceptions"))
+    check("memory is nearly gone" in told and "table.exec.state.ttl" in told, f"it is not told why: {told}")
+    before = rows(cluster, steady)
+    cluster.until("the other job goes on", lambda: rows(cluster, steady) > before)
+    check(all(subtask["attempt"] == 0 for subtask in subtasks(cluster, steady)), "the other job has restarted")
+    print(f"within {most >> 20} MiB one job went on, and one failed: {re.search('memory is nearly gone[^.]*', told)[0]}")

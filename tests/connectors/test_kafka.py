@@ -1,0 +1,600 @@
+"""The Kafka connectors against Apache Kafka, with librdkafka as the independent client.
+
+The tests cover offsets, keys, metadata, compression, transactions, upserts, authentication, partition discovery and errors.
+"""
+
+import base64
+import datetime
+import decimal
+import http.server
+import io
+import json
+import os
+import signal
+import subprocess
+import tempfile
+import threading
+import time
+import typing
+
+import pytest
+
+from harness.checks import check, fail, until
+from harness.kafka import COLUMNS, OAUTH, KafkaRunner
+from harness.paths import example
+
+pytest.importorskip("fastavro")
+
+import fastavro
+
+
+@pytest.fixture(scope="module")
+def runner(binary, kafka):
+    """Several tests read the topic `places`. `test_errors` modifies it, so it follows them."""
+    runner = KafkaRunner(binary, kafka)
+    runner.broker.create("places", partitions=2)
+    runner.write("places", [(i % 2, f"k{i}", {"id": i, "name": f"n{i}"}, 1_700_000_000_000 + i * 1000, [("h", b"v")]) for i in range(6)])
+    return runner
+
+
+def test_startup_modes_and_metadata(runner):
+    """Where a table begins and ends, and what is known of its records."""
+    select = "SELECT id FROM places;"
+    for options, expected in [
+        ({}, range(6)),
+        ({"scan__bounded__mode": "specific-offsets", "scan__bounded__specific_offsets": "partition:0,offset:1;partition:1,offset:2"}, [0, 1, 3]),
+        ({"scan__startup__mode": "specific-offsets", "scan__startup__specific_offsets": "partition:0,offset:1;partition:1,offset:2"}, [2, 4, 5]),
+        ({"scan__startup__mode": "timestamp", "scan__startup__timestamp_millis": "1700000003000"}, [3, 4, 5]),
+        ({"scan__startup__mode": None, "properties__auto__offset__reset": "earliest", "properties__group__id": "new"}, range(6)),
+        ({"topic": None, "topic_pattern": "place|pla.*s"}, range(6)),
+    ]:
+        runner.rows(runner.table("places", **options) + select, [str(row) for row in expected])
+    known = "id BIGINT, t TIMESTAMP_LTZ(3) METADATA FROM 'timestamp', p BIGINT METADATA FROM 'partition' VIRTUAL, `offset` BIGINT METADATA VIRTUAL, " \
+        "topic STRING METADATA VIRTUAL, h MAP<STRING, BYTES> METADATA FROM 'headers', kind STRING METADATA FROM 'timestamp-type'"
+    query = "SELECT UNIX_TIMESTAMP(CAST(t AS STRING)) - 1700000000, p, `offset`, topic, CAST(h['h'] AS STRING), kind FROM places WHERE id = 3;"
+    runner.rows(runner.table("places", known) + "SET 'table.local-time-zone' = 'UTC';" + query, ["3,1,1,places,v,CreateTime"])
+    keyed = runner.table("places", "k STRING, id BIGINT", key__format="raw", key__fields="k", value__format="json", value__fields_include="EXCEPT_KEY")
+    runner.rows(keyed + "SELECT * FROM places WHERE id > 3;", ["k4,4", "k5,5"])
+
+
+def test_writable_metadata(runner):
+    """Times and headers of records, between and behind the other columns."""
+    runner.broker.create("stamped", partitions=1)
+    columns = "t TIMESTAMP(3) METADATA FROM 'timestamp', id BIGINT, h MAP<STRING, BYTES> METADATA FROM 'headers', p INT METADATA FROM 'partition' VIRTUAL"
+    insert = "INSERT INTO stamped VALUES (TIMESTAMP '2024-05-01 00:00:01.5', 1, MAP['a', ENCODE('b', 'UTF-8')]), " \
+        "(TIMESTAMP '2024-05-01 00:00:02', 2, CAST(NULL AS MAP<STRING, BYTES>));"
+    done = runner.run(runner.table("stamped", columns) + "SET 'table.local-time-zone' = 'UTC';" + insert)
+    check(done.returncode == 0, done.stderr)
+    found = [(message.value(), message.timestamp()[1], message.headers()) for message in runner.broker.read("stamped")]
+    check(found == [(b'{"id":1}', 1714521601500, [("a", b"b")]), (b'{"id":2}', 1714521602000, None)], f"{found}")
+    runner.fails(runner.table("stamped", "id BIGINT, p INT METADATA FROM 'partition'") + "INSERT INTO stamped VALUES (1, 2);", "'partition'", "VIRTUAL")
+
+
+def test_compression_and_partitioning(runner):
+    """What others read of what was written, and the other way round, in all compressions."""
+    for compression in ["none", "gzip", "snappy", "lz4", "zstd"]:
+        topic = f"in-{compression}"
+        runner.broker.create(topic)
+        insert = f"INSERT INTO `{topic}` SELECT n, 'name ' || CAST(n AS STRING) FROM UNNEST(ARRAY[1, 2, 3]) AS t (n);"
+        done = runner.run(runner.table(topic, properties__compression__type=compression) + insert)
+        check(done.returncode == 0, done.stderr)
+        found = sorted(message.value().decode() for message in runner.broker.read(topic))
+        check(found == [f'{{"id":{n},"name":"name {n}"}}' for n in (1, 2, 3)], f"{compression}: {found}")
+        runner.write(topic, [(0, None, {"id": 4, "name": "theirs"}), (1, None, None)], **{"compression.type": compression})
+        runner.rows(runner.table(topic) + f"SELECT id FROM `{topic}`;", ["1", "2", "3", "4"])
+    # The same key has the same partition, whoever writes it.
+    runner.broker.create("keyed")
+    keyed = runner.table("keyed", key__format="raw", key__fields="name", value__format="json")
+    check(runner.run(keyed + "INSERT INTO keyed SELECT n, 'key ' || CAST(n AS STRING) FROM UNNEST(ARRAY[1, 2, 3, 4, 5, 6]) AS t (n);").returncode == 0, "keyed")
+    producer = runner.broker.producer(partitioner="murmur2_random")
+    for number in range(1, 7):
+        producer.produce("keyed", "{}", key=f"key {number}")
+    producer.flush()
+    partitions = {}
+    for message in runner.broker.read("keyed"):
+        partitions.setdefault(message.key(), set()).add(message.partition())
+    check(all(len(found) == 1 for found in partitions.values()) and len(partitions) == 6, f"{partitions}")
+
+
+def test_message_size_limits(runner):
+    """Topics that take less than a batch usually has, and records that are too large."""
+    rows = "CREATE TABLE made (id BIGINT, pad STRING) WITH ('connector' = 'datagen', 'number-of-rows' = '5000', 'fields.pad.length' = '180', " \
+        "'fields.id.kind' = 'sequence', 'fields.id.start' = '1', 'fields.id.end' = '5000');\n"
+    once = {"sink__delivery_guarantee": "exactly-once", "sink__transactional_id_prefix": "small"}
+    for number, options in enumerate([{}, {"properties__compression__type": "lz4"}, {"properties__batch__size": "4000"}, once]):
+        topic = f"small-{number}"
+        runner.broker.create(topic, partitions=2, **{"max.message.bytes": "20000"})
+        done = runner.run(rows + runner.table(topic, "id BIGINT, pad STRING", **options) + f"INSERT INTO `{topic}` SELECT * FROM made;")
+        check(done.returncode == 0, f"{options}: {done.stderr}")
+        found = sorted(json.loads(message.value())["id"] for message in runner.broker.read(topic))
+        check(found == list(range(1, 5001)), f"{options}: {len(found)} rows")
+    keyed = runner.table("small-0", "k STRING, pad STRING", key__format="raw", key__fields="k", value__format="json")
+    runner.fails(keyed + "INSERT INTO `small-0` VALUES ('k16', 'x'), ('k17', REPEAT('x', 30000));", "the record with the key 'k17' (30", "max.message.bytes")
+
+
+def test_ignored_client_properties(runner):
+    """Settings of Kafka's clients that change nothing here are named, and do no harm."""
+    options = {"properties__max__poll__records": "5", "properties__fetch__min__byte": "1", "properties__enable__auto__commit": "false"}
+    command = [runner.binary, "sql", "-e", runner.table("places", **options) + "SELECT COUNT(*) FROM places;"]
+    done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
+    told = "'properties.fetch.min.byte', 'properties.max.poll.records' change nothing here"
+    check(done.returncode == 0 and done.stderr.count(told) == 1, f"{done.returncode}: {done.stderr}")
+
+
+class Endless:
+    """A job that writes the numbers from 1 on, a hundred a second, exactly once."""
+    def __init__(self, runner, topic, interval="300 ms", **options):
+        runner.broker.create(topic, partitions=2)
+        sink = runner.table(topic, "id BIGINT", **{"sink__delivery_guarantee": "exactly-once", "sink__transactional_id_prefix": topic} | options)
+        self.runner, self.topic = runner, topic
+        script = f"SET 'execution.checkpointing.interval' = '{interval}'; " \
+            "SET 'restart-strategy.type' = 'fixed-delay'; SET 'restart-strategy.fixed-delay.attempts' = '100'; " \
+            "SET 'restart-strategy.fixed-delay.delay' = '100 ms'; " \
+            "CREATE TABLE made (id BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100', 'fields.id.kind' = 'sequence', " \
+            f"'fields.id.start' = '1', 'fields.id.end' = '1000000');\n{sink}INSERT INTO `{topic}` SELECT id FROM made;"
+        self.command = [runner.binary, "sql", "--quiet", "-e", script]
+        self.start()
+
+    def start(self):
+        self.job = subprocess.Popen(self.command, stderr=subprocess.PIPE, text=True)
+
+    def end(self, signal_):
+        self.job.send_signal(signal_)
+        return self.job.communicate(timeout=30)[1]
+
+    def rows(self):
+        return sorted(json.loads(message.value())["id"] for message in self.runner.broker.read(self.topic))
+
+    def wait(self, more_than):
+        """The committed rows, once there are more than so many."""
+        end = time.monotonic() + 40
+        while len(rows := self.rows()) <= more_than:
+            if self.job.poll() is not None:
+                fail(f"{self.topic}: the job has ended: {self.job.stderr.read()}")
+            check(time.monotonic() < end, f"{self.topic}: {len(rows)} rows, and no more come")
+            time.sleep(0.2)
+        return rows
+
+
+def test_restart_aborts_open_transactions(runner):
+    """Who starts a job anew that was killed ends its transaction: readers of committed records see what others write."""
+    endless = Endless(runner, "left", interval="10 s")
+    # Behind a checkpoint, and long before the next: what one may hold is left alone.
+    endless.wait(10)
+    time.sleep(0.2)
+    endless.end(signal.SIGKILL)
+    runner.write("left", [(partition, None, {"id": -1}) for partition in range(2)])
+    endless.start()
+    until("the transaction of a killed job is aborted", lambda: endless.rows().count(-1) == 2, 20)
+    endless.end(signal.SIGKILL)
+
+
+def test_transaction_timeout_while_frozen(runner):
+    """A process that stands still for longer than a transaction may take begins again at its last checkpoint."""
+    endless = Endless(runner, "frozen", properties__transaction__timeout__ms="1000")
+    before = len(endless.wait(30))
+    endless.job.send_signal(signal.SIGSTOP)
+    time.sleep(2.5)
+    endless.job.send_signal(signal.SIGCONT)
+    endless.wait(before + 100)
+    said = endless.end(signal.SIGTERM)
+    rows = endless.rows()
+    # A checkpoint that was complete when the process stopped, and not committed, is lost: that is told.
+    check(rows == list(range(1, len(rows) + 1)) or "LOST" in said, f"{len(rows)} rows, the last is {rows[-1]}; {said}")
+
+
+def test_sink_discovers_partitions(runner):
+    """A writer finds partitions that are new, and keys are where other clients put them."""
+    topic = "widened"
+    endless = Endless(runner, topic, key__format="json", key__fields="id", value__format="json", properties__metadata__max__age__ms="200")
+    endless.wait(10)
+    runner.broker.grow(topic, 5)
+    endless.wait(len(endless.rows()) + 200)
+    endless.end(signal.SIGTERM)
+    runner.broker.create("widened-by-others", partitions=5)
+    producer, last = runner.broker.producer(partitioner="murmur2_random"), {}
+    for message in runner.broker.read(topic):
+        last[message.key()] = message.partition()
+    keys = sorted(last, key=lambda key: json.loads(key)["id"])[-50:]
+    for key in keys:
+        producer.produce("widened-by-others", "{}", key=key)
+    producer.flush()
+    theirs = {message.key(): message.partition() for message in runner.broker.read("widened-by-others")}
+    check(theirs == {key: last[key] for key in keys} and set(theirs.values()) == set(range(5)), f"{theirs}")
+
+
+def test_isolation_levels(runner):
+    """Rows of aborted transactions, with and without isolation."""
+    runner.broker.create("aborted", partitions=1)
+    producer = runner.broker.producer(**{"transactional.id": "theirs"})
+    producer.init_transactions()
+    for number in range(4):
+        producer.begin_transaction()
+        producer.produce("aborted", json.dumps({"id": number, "name": ""}))
+        producer.flush()
+        producer.commit_transaction() if number % 2 else producer.abort_transaction()
+    runner.rows(runner.table("aborted") + "SELECT id FROM aborted;", ["0", "1", "2", "3"])
+    runner.rows(runner.table("aborted", properties__isolation__level="read_committed") + "SELECT id FROM aborted;", ["1", "3"])
+
+
+def test_upsert_kafka(runner):
+    """A table of updates, written by us and by others."""
+    runner.broker.create("updates", partitions=2)
+    upsert = runner.table("updates", "name STRING, n BIGINT, PRIMARY KEY (name) NOT ENFORCED", "upsert-kafka", key__format="json", value__format="json")
+    insert = "INSERT INTO updates SELECT name, COUNT(*) FROM (VALUES ('a'), ('b'), ('a'), ('c')) AS t (name) GROUP BY name;"
+    check(runner.run(upsert + insert).returncode == 0, "updates")
+    runner.rows(upsert + "SELECT * FROM updates;", ["a,2", "b,1", "c,1"])
+    key = next(message for message in runner.broker.read("updates") if b'"b"' in message.key())
+    runner.write("updates", [(key.partition(), key.key(), None)])
+    runner.rows(upsert + "SELECT * FROM updates;", ["a,2", "c,1"])
+    runner.rows(upsert + "SELECT SUM(n) FROM updates;", ["3"])
+
+
+class Schemas(http.server.BaseHTTPRequestHandler):
+    """As much of a schema registry as is asked for here."""
+    texts: typing.ClassVar = []
+    refusals: typing.ClassVar = []
+
+    def do_GET(self):
+        if self.refusals:
+            self.send_error(self.refusals.pop())
+            return
+        self.answer({"schema": self.texts[int(self.path.rsplit("/", 1)[1]) - 1]})
+
+    def do_POST(self):
+        text = json.loads(self.rfile.read(int(self.headers["content-length"])))["schema"]
+        check(self.path == "/subjects/avro-value/versions", self.path)
+        if text not in self.texts:
+            self.texts.append(text)
+        self.answer({"id": self.texts.index(text) + 1})
+
+    def answer(self, value):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps(value).encode())
+
+    def log_message(self, *_):
+        pass
+
+
+def test_avro(runner):
+    """Records that another program's Avro has written, and reads."""
+    registry = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Schemas)
+    threading.Thread(target=registry.serve_forever, daemon=True).start()
+    runner.broker.create("avro", partitions=1)
+    columns = "id BIGINT NOT NULL, name STRING, price DECIMAL(8, 2), at TIMESTAMP(3), tags ARRAY<STRING>, m MAP<STRING, INT>, r ROW<x DOUBLE, d DATE>"
+    values = "(1, 'ann', 12.5, TIMESTAMP '2024-01-01 00:00:00.5', ARRAY['a', 'b'], MAP['k', 1], ROW(0.5, DATE '1970-01-11')), " \
+        "(2, CAST(NULL AS STRING), -0.01, CAST(NULL AS TIMESTAMP(3)), CAST(NULL AS ARRAY<STRING>), CAST(NULL AS MAP<STRING, INT>), " \
+        "CAST(NULL AS ROW<x DOUBLE, d DATE>))"
+    table_ = runner.table("avro", columns, format="avro-confluent", avro_confluent__url=f"http://127.0.0.1:{registry.server_port}")
+    table_ = table_.replace("avro.confluent", "avro-confluent")
+    done = runner.run(table_ + f"INSERT INTO avro VALUES {values};")
+    check(done.returncode == 0, done.stderr)
+    schema = fastavro.parse_schema(json.loads(Schemas.texts[0]))
+    found = [fastavro.schemaless_reader(io.BytesIO(message.value()[5:]), schema) for message in runner.broker.read("avro")]
+    at = datetime.datetime(2024, 1, 1, microsecond=500_000, tzinfo=datetime.UTC)
+    expected = {"id": 1, "name": "ann", "price": decimal.Decimal("12.50"), "at": at, "tags": ["a", "b"], "m": {"k": 1},
+                "r": {"x": 0.5, "d": datetime.date(1970, 1, 11)}}
+    check(found[0] == expected and found[1]["price"] == decimal.Decimal("-0.01") and found[1]["r"] is None, f"{found}")
+    # A newer schema, with its fields in another order, one more and one less.
+    newer = {"type": "record", "name": "order", "fields": [
+        {"name": "name", "type": {"type": "enum", "name": "who", "symbols": ["bob", "eve"]}}, {"name": "more", "type": {"type": "map", "values": "string"}},
+        {"name": "id", "type": "int"}, {"name": "at", "type": ["null", {"type": "long", "logicalType": "timestamp-micros"}]},
+        {"name": "price", "type": {"type": "fixed", "name": "f", "size": 4, "logicalType": "decimal", "precision": 9, "scale": 3}}]}
+    Schemas.texts.append(json.dumps(newer))
+    out = io.BytesIO(b"\0" + len(Schemas.texts).to_bytes(4, "big"))
+    out.seek(0, io.SEEK_END)
+    fastavro.schemaless_writer(out, fastavro.parse_schema(newer),
+                               {"name": "eve", "more": {"a": "b"}, "id": 3, "at": at, "price": decimal.Decimal("1.235")})
+    producer = runner.broker.producer()
+    producer.produce("avro", out.getvalue())
+    producer.flush()
+    Schemas.refusals.extend([503, 500])
+    runner.rows(table_ + "SELECT id, name, price, at, tags[2], m['k'], r.d FROM avro;",
+              ['1,ann,12.5,"2024-01-01 00:00:00.5",b,1,1970-01-11', "2,,-0.01,,,,", '3,eve,1.24,"2024-01-01 00:00:00.5",,,'])
+    runner.broker.create("plain-avro")
+    plain = runner.table("plain-avro", "id INT, name STRING", format="avro")
+    runner.rows(plain + "INSERT INTO `plain-avro` VALUES (1, 'a\nb'), (2, 'c'); SELECT id, CHAR_LENGTH(name) FROM `plain-avro`;", ["1,3", "2,1"])
+    check(not Schemas.refusals, "the registry was not asked again")
+    registry.shutdown()
+
+
+def test_dead_letter_topic(runner):
+    """Records that cannot be read go to a topic of their own, as they were."""
+    runner.broker.create("mixed", "rejected", partitions=1)
+    runner.write("mixed", [(0, "a", {"id": 1}), (0, "b", '{"id": "x"}', 1_700_000_000_000, [("h", b"v")]), (0, None, {"id": 2}), (0, "c", '{"id": 3} {"id": ')])
+    producer = runner.broker.producer()
+    producer.produce("mixed", b'{"id": 4, "name": "M\xfcnchen"}', partition=0)
+    producer.flush()
+    options = {"scan__dead_letter__topic": "rejected"}
+    runner.rows(runner.table("mixed", **options) + "SELECT id FROM mixed;", ["1", "2"])
+    found = [(message.key(), message.value(), dict(message.headers())) for message in runner.broker.read("rejected")]
+    check([(key, value) for key, value, _ in found]
+          == [(b"b", b'{"id": "x"}'), (b"c", b'{"id": 3} {"id": '), (None, b'{"id": 4, "name": "M\xfcnchen"}')], f"{found}")
+    headers = found[0][2]
+    check(headers["h"] == b"v" and b"column `id`" in headers.pop("__connect.errors.exception.message"), f"{headers}")
+    check({key.removeprefix("__connect.errors."): value for key, value in headers.items() if key != "h"}
+          == {"topic": b"mixed", "partition": b"0", "offset": b"1", "stage": b"VALUE_CONVERTER"}, f"{headers}")
+    runner.fails(runner.table("mixed") + "SELECT id FROM mixed;", "partition 0 of topic 'mixed', offset 1")
+    runner.fails(runner.table("mixed", scan__dead_letter__topic="mixed") + "SELECT id FROM mixed;", "a topic that the table does not read")
+    runner.fails(runner.table("mixed", json__ignore_parse_errors="true", **options) + "SELECT id FROM mixed;", "'json.ignore-parse-errors' = 'true' leaves nothing")
+    done = runner.run(runner.table("mixed", json__ignore_parse_errors="true").replace("\n", "") + "SELECT id FROM mixed WHERE id < 3;")
+    check("partition 0 of topic 'mixed', offset 1: column `id`" in done.stderr, f"what was passed over is not told: {done.stderr}")
+
+
+def test_datastream_example(runner):
+    """A program in Rust, which the tests have built."""
+    program = example("kafka_totals")
+    runner.broker.create("typed-in", "typed-out", partitions=2)
+    runner.write("typed-in", [(n % 2, None, {"customer": "ab"[n % 2], "amount": n}) for n in range(6)])
+    subprocess.run([program, runner.broker.address, "typed-in", "typed-out"], check=True, capture_output=True, timeout=60)
+    last = {}
+    for message in sorted(runner.broker.read("typed-out"), key=lambda message: (message.partition(), message.offset())):
+        total = json.loads(message.value())
+        last[total["customer"]] = max(total["amount"], last.get(total["customer"], 0))
+    check(last == {"a": 6, "b": 9}, f"{last}")
+
+
+def test_tls_and_sasl(runner):
+    """TLS, and SASL with a password."""
+    def secure(mechanism, password, **options):
+        module = f'Module required username="al" password="{password}";'
+        return runner.table("places", properties__security__protocol="SASL_SSL", properties__bootstrap__servers=runner.broker.secure, properties__sasl__jaas__config=module,
+                     properties__sasl__mechanism=mechanism, **options) + "SELECT COUNT(*) FROM places;"
+    trusted = {"properties__ssl__truststore__type": "PEM", "properties__ssl__truststore__location": runner.broker.certificate}
+    for mechanism in ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"):
+        runner.rows(secure(mechanism, "pw", **trusted), ["6"])
+        runner.fails(secure(mechanism, "no", **trusted), "log in to", "the user or the password is wrong")
+    runner.fails("SET 'restart-strategy.type' = 'none';" + secure("PLAIN", "pw", properties__default__api__timeout__ms="500"), "invalid peer certificate")
+
+
+class Tokens(http.server.BaseHTTPRequestHandler):
+    """An endpoint that gives tokens for four seconds to the client `al`, whose secret is `pw`."""
+    given: typing.ClassVar = []
+
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["content-length"])).decode()
+        if self.headers["authorization"] != "Basic " + base64.b64encode(b"al:pw").decode():
+            self.send_response(401)
+            self.end_headers()
+            self.wfile.write(b'{"error": "invalid_client"}')
+            return
+        now = int(time.time())
+        parts = [{"alg": "none"}, {"sub": "al", "scope": "kafka", "iat": now, "exp": now + 4}]
+        token = ".".join(base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") for part in parts) + "."
+        self.given.append(body)
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(json.dumps({"access_token": token, "token_type": "Bearer", "expires_in": 4}).encode())
+
+    def log_message(self, *_):
+        pass
+
+
+def test_oauth_tokens(runner):
+    """Logins by tokens, which a long job renews."""
+    endpoint = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Tokens)
+    threading.Thread(target=endpoint.serve_forever, daemon=True).start()
+
+    def by_token(name, secret, url=f"http://127.0.0.1:{endpoint.server_port}/token", **options):
+        module = f'{OAUTH}.OAuthBearerLoginModule required clientId="al" clientSecret="{secret}" scope="kafka all";'
+        return runner.table(name, properties__security__protocol="SASL_PLAINTEXT", properties__bootstrap__servers=runner.broker.by_token,
+                     properties__sasl__mechanism="OAUTHBEARER", properties__sasl__jaas__config=module, properties__sasl__oauthbearer__token__endpoint__url=url,
+                     properties__sasl__login__callback__handler__class=f"{OAUTH}.OAuthBearerLoginCallbackHandler", **options)
+
+    runner.rows(by_token("places", "pw") + "SELECT COUNT(*) FROM places;", ["6"])
+    check(set(Tokens.given) == {"grant_type=client_credentials&scope=kafka+all"}, f"{Tokens.given}")
+    runner.fails(by_token("places", "no") + "SELECT COUNT(*) FROM places;", "gives no token", "status 401", "invalid_client")
+    with tempfile.NamedTemporaryFile("w") as file:
+        file.write("no token")
+        file.flush()
+        runner.fails(by_token("places", "", f"file://{file.name}") + "SELECT COUNT(*) FROM places;", "log in to", runner.broker.by_token)
+    runner.broker.create("renewed", partitions=1)
+    Tokens.given.clear()
+    made = "CREATE TABLE made (id BIGINT) WITH ('connector' = 'datagen', 'number-of-rows' = '100', 'rows-per-second' = '10', " \
+        "'fields.id.kind' = 'sequence', 'fields.id.start' = '1', 'fields.id.end' = '100');\n"
+    script = "SET 'execution.checkpointing.interval' = '300 ms'; SET 'restart-strategy.type' = 'none';" + made + by_token("renewed", "pw")
+    begun = time.monotonic()
+    done = runner.run(script + "INSERT INTO renewed SELECT id, '' FROM made;")
+    most = 2 + (time.monotonic() - begun) / 3
+    check(done.returncode == 0, done.stderr)
+    check(len(runner.broker.read("renewed")) == 100 and 3 <= len(Tokens.given) <= most, f"{len(Tokens.given)} tokens; {done.stderr}")
+    endpoint.shutdown()
+
+
+def test_errors(runner):
+    missing = runner.table("nowhere") + "SELECT * FROM nowhere;"
+    runner.fails(missing, "'nowhere'", "there is no such topic or partition")
+    away = runner.table("places", properties__bootstrap__servers="127.0.0.1:1", properties__default__api__timeout__ms="500")
+    runner.fails("SET 'restart-strategy.type' = 'none';" + away + "SELECT * FROM places;", "Kafka at 127.0.0.1:1", "Connection refused")
+    runner.fails(runner.table("places", scan__startup__mode=None) + "SELECT * FROM places;", "it is not known where to begin", "earliest-offset")
+    runner.fails(runner.table("places", properties__fetch__min__bytes="1 KB") + "SELECT * FROM places;", "'fetch.min.bytes': '1 KB' is not a number")
+    runner.broker.forget("places", 0, 2)
+    gone = {"scan__startup__mode": "specific-offsets", "scan__startup__specific_offsets": "partition:0,offset:0;partition:1,offset:0"}
+    runner.fails(runner.table("places", **gone) + "SELECT id FROM places;", "offset 0 is not there any more", "the first one is 2")
+    runner.rows(runner.table("places", properties__auto__offset__reset="earliest", **gone) + "SELECT id FROM places;", ["1", "3", "4", "5"])
+    runner.write("places", [(0, None, "{broken")])
+    runner.fails(runner.table("places") + "SELECT * FROM places;", "partition 0 of topic 'places', offset 3", "{broken")
+
+
+def test_source_discovers_partitions(runner, directory):
+    """Rows of partitions that a job finds while it runs."""
+    runner.broker.create("grows", partitions=1)
+    endless = runner.table("grows", scan__bounded__mode=None, scan__topic_partition_discovery__interval="200 ms")
+    out = f"{directory}/grown"
+    sink = f"CREATE TABLE grown (id BIGINT) WITH ('connector' = 'filesystem', 'path' = '{out}', 'format' = 'csv');\n"
+    script = "SET 'execution.checkpointing.interval' = '100 ms';" + endless + sink + "INSERT INTO grown SELECT id FROM grows;"
+    with subprocess.Popen([runner.binary, "sql", "--quiet", "-e", script]) as job:
+        try:
+            runner.write("grows", [(0, None, {"id": 1, "name": ""})])
+            runner.broker.grow("grows", 3)
+            time.sleep(1)
+            runner.write("grows", [(partition, None, {"id": 10 + partition, "name": ""}) for partition in range(3)])
+            wait_for(lambda: written(out), ["1", "10", "11", "12"], "new partitions")
+        finally:
+            job.kill()
+
+
+def written(directory):
+    """The rows in the files of a sink."""
+    rows = []
+    for name in os.listdir(directory) if os.path.isdir(directory) else []:
+        if name.startswith("part-"):
+            with open(f"{directory}/{name}") as file:
+                rows += file.read().split()
+    return sorted(rows)
+
+
+def wait_for(found, expected, what):
+    end, rows = time.monotonic() + 40, found()
+    while rows != expected and time.monotonic() < end:
+        time.sleep(0.05)
+        rows = found()
+    check(rows == expected, f"{what}: expected {len(expected)} rows, got {len(rows)}: {rows[:5]} … {rows[-5:]}")
+
+
+def test_backlogs_and_large_records(runner):
+    """Partitions with a backlog are read alike, so that none of their rows is late, however little comes at a time; and a large record arrives."""
+    runner.broker.create("wide", partitions=8, **{"max.message.bytes": "4000000"})
+    begun = 1_700_000_000_000
+    rows = [(partition, None, {"id": n, "name": ""}, begun + n * 1000) for n in range(300) for partition in range(8)]
+    # The broker keeps them in order.
+    runner.write("wide", rows, **{"batch.num.messages": 10, "enable.idempotence": True})
+    columns = COLUMNS + ", at TIMESTAMP(3) METADATA FROM 'timestamp', WATERMARK FOR at AS at - INTERVAL '1' SECOND"
+    # An answer has one batch.
+    slow = runner.table("wide", columns, properties__fetch__max__bytes="1")
+    count = "SELECT COUNT(*), SUM(n) FROM (SELECT COUNT(*) AS n FROM TABLE(TUMBLE(TABLE wide, DESCRIPTOR(at), INTERVAL '10' SECOND)) " \
+        "GROUP BY window_start, window_end) AS windows;"
+    runner.rows("SET 'table.exec.source.idle-timeout' = '20 ms';" + slow + count, ["30,2400"], "-p", "1")
+    large = [(partition, None, {"id": 1000 + partition, "name": "x" * 2_000_000}) for partition in (1, 5)]
+    runner.write("wide", large, **{"message.max.bytes": 4_000_000})
+    runner.rows(runner.table("wide", properties__max__partition__fetch__bytes="1000") + "SELECT id, CHAR_LENGTH(name) FROM wide WHERE id >= 1000;",
+              ["1001,2000000", "1005,2000000"])
+
+
+def test_recreated_topic(runner, directory):
+    """A topic that is deleted and made anew is read from its first record on: by a job that goes on from a checkpoint, and by one that runs."""
+    def write(first, last):
+        runner.write("anew", [(0, None, {"id": n, "name": ""}) for n in range(first, last)])
+
+    def rows(*ranges):
+        return sorted(str(n) for first, last in ranges for n in range(first, last))
+
+    out, checkpoints = f"{directory}/anew", f"{directory}/anew-checkpoints"
+    runner.broker.create("anew", partitions=1)
+    write(0, 50)
+    sink = f"CREATE TABLE o (id BIGINT) WITH ('connector' = 'filesystem', 'path' = '{out}', 'format' = 'csv');\n"
+    script = f"SET 'execution.checkpointing.interval' = '100 ms'; SET 'execution.checkpointing.dir' = '{checkpoints}';" \
+        + runner.table("anew", scan__bounded__mode=None, properties__group__id="anew") + sink + "INSERT INTO o SELECT id FROM anew;"
+    command = [runner.binary, "sql", "--quiet", "-e", script]
+    with subprocess.Popen(command) as job:
+        try:
+            wait_for(lambda: written(out), rows((0, 50)), "before the topic is made anew")
+        finally:
+            job.kill()
+    runner.broker.remake("anew")
+    write(1000, 1080)
+    with open(f"{directory}/anew.log", "w+") as log, subprocess.Popen([*command, "--from-checkpoint", checkpoints], stderr=log) as job:
+        try:
+            wait_for(lambda: written(out), rows((0, 50), (1000, 1080)), "from a checkpoint of the old topic")
+            runner.broker.remake("anew")
+            write(2000, 2200)
+            wait_for(lambda: written(out), rows((0, 50), (1000, 1080), (2000, 2200)), "while it runs")
+        finally:
+            job.kill()
+        log.seek(0)
+        text = log.read()
+        check(text.count("topic 'anew' was deleted and made anew") >= 2, text)
+
+
+def test_kafka_to_postgres_example(runner, postgres):
+    postgres.ask("CREATE TABLE per_minute (minute timestamptz PRIMARY KEY, orders bigint, total double precision)")
+    runner.broker.create("orders", partitions=1)
+    with open("examples/kafka_to_postgres/per_minute.sql") as file:
+        script = file.read().replace("localhost:9092", runner.broker.address).replace("localhost:5432", f"127.0.0.1:{postgres.port}")
+    begun = 1_700_000_040_000
+    with subprocess.Popen([runner.binary, "sql", "--quiet", "-e", script]) as job:
+        try:
+            runner.write("orders", [(0, None, {"customer": "ann", "amount": n}, begun + n * 20_000) for n in range(8)])
+            rows, end = [], time.monotonic() + 30
+            while len(rows) < 2 and time.monotonic() < end:
+                rows = postgres.ask("SELECT * FROM per_minute ORDER BY minute")
+                time.sleep(0.1)
+        finally:
+            job.kill()
+    check(rows == ["2023-11-14 22:14:00+00,3,3", "2023-11-14 22:15:00+00,3,12"], f"{rows}")
+
+
+def exactly_once(runner, topic, value, **options):
+    """A job that writes a row every 10 ms until something ends it."""
+    numbers = "CREATE TABLE numbers (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '100', 'fields.n.kind' = 'sequence', " \
+        "'fields.n.start' = '1', 'fields.n.end' = '1000000');\n"
+    written = runner.table(topic, "n BIGINT", sink__delivery_guarantee="exactly-once", sink__transactional_id_prefix=topic, **options)
+    return "SET 'execution.checkpointing.interval' = '300 ms';\n" + numbers + written + f"INSERT INTO `{topic}` SELECT {value} FROM numbers;"
+
+
+def test_ended_job_leaves_no_open_transaction(runner):
+    """Who reads committed records waits for no job that has ended, however it has."""
+    for topic, value in [("cancelled", "n"), ("failing", "n + 0 / (300 - n)")]:
+        runner.broker.create(topic, partitions=1)
+        # As a shell begins a background job.
+        command = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", runner.binary, "sql", "-e", exactly_once(runner, topic, value)]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as job:
+            if topic == "cancelled":
+                until("rows are committed", lambda: len(runner.broker.read("cancelled")) > 50)
+                job.terminate()
+            told = job.communicate(timeout=60)[1]
+        check(job.returncode != 0, told)
+        runner.write(topic, [(0, None, {"n": -1})])
+        found = [json.loads(message.value())["n"] for message in runner.broker.read(topic)]
+        check(found[-1] == -1 and len(found) > 50, f"{topic}: readers see {len(found)} records, the last is {found[-1:]}\n{told}")
+        check(found[:-1] == list(range(1, len(found))), f"{topic}: not each row once")
+
+
+def test_expired_transaction_is_reported(runner, directory):
+    """A transaction that nobody could commit in time: its loss is told, and a job that begins with the checkpoint before it writes its rows."""
+    runner.broker.create("late", partitions=1)
+    script = exactly_once(runner, "late", "n", properties__transaction__timeout__ms="5000")
+    checkpoints = f"{directory}/checkpoints"
+
+    def committed():
+        return {json.loads(message.value())["n"] for message in runner.broker.read("late")}
+
+    run = [runner.binary, "sql", "--quiet", "--set", f"execution.checkpointing.dir={checkpoints}", "-e", script]
+    died = subprocess.run(run, check=False, capture_output=True, timeout=60, env={**os.environ, "STREAMKEEPER_FAULT": "before-commit:4"})
+    check(died.returncode == -6, f"only a debug build dies where it is told to: {died}")
+    runner.write("late", [(0, None, {"n": 0})])
+    until("the broker gives the transaction up", lambda: 0 in committed())
+
+    def go_on(path, is_over):
+        with open(f"{directory}/told", "w") as told, subprocess.Popen([*run, "--from-checkpoint", path], stderr=told) as job:
+            try:
+                until("it goes on", lambda: is_over() or job.poll() is not None)
+            finally:
+                job.terminate()
+        with open(f"{directory}/told") as told:
+            return told.read()
+
+    before = len(committed())
+    told = go_on(checkpoints, lambda: len(committed()) > before + 30)
+    missing = set(range(1, max(committed()))) - committed()
+    check(missing and f"{len(missing)} ROWS ARE LOST" in told, f"{len(missing)} rows are missing, and it says: {told}")
+    kept = told.split("--from-savepoint ")[1].split(". It writes")[0]
+    check(os.path.exists(f"{kept}/_metadata"), f"{kept} is not there: {told}")
+    go_on(kept, lambda: not missing - committed())
+    check(not missing - committed(), "the lost rows are not there")
+
+
+@pytest.mark.nightly
+def test_benchmark_cleans_up(runner, directory):
+    """`streamkeeper bench` on topics of its own, which are gone behind it."""
+    command = [runner.binary, "bench", "--kafka", runner.broker.address, "--bids", "5000", "--queries", "q2,copy", "--data", f"{directory}/nexmark"]
+    done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=240, env={key: value for key, value in os.environ.items() if key != "FLINK_HOME"})
+    check(done.returncode == 0, done.stderr)
+    queries, late = done.stdout.split("\n\n")
+    names = [line.split()[0] for line in queries.splitlines()]
+    check(names == ["query", "q2", "copy"] and late.splitlines()[-1].startswith("copy "), done.stdout)
+    left, end = True, time.monotonic() + 30
+    while left and time.monotonic() < end:
+        left = [topic for topic in runner.broker.wait().topics if topic.startswith("streamkeeper-bench")]
+    check(not left, f"topics are left: {left}")

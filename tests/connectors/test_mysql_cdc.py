@@ -1,0 +1,494 @@
+"""The `mysql-cdc` connector against MariaDB and MySQL 8.4: types, startup modes, schema changes, and exact copies under faults.
+
+The faults are SIGKILL of the server, of TaskManagers and of JobManagers, and dropped connections. The first ones hit
+during the snapshot.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import csv
+import glob
+import os
+import random
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from harness.checks import check
+from harness.jdbc import JdbcRunner
+from harness.job import KEYS, Job, wait_for
+from harness.paths import FOREIGN
+from processes import Cluster
+from server import free_port
+
+APPEND = {"scan.read-changelog-as-append-only.enabled": "true"}
+KIND = "what STRING METADATA FROM 'row_kind' VIRTUAL"
+
+
+class BinlogServer:
+    """A server of one's own, with the settings that it comes with, and a log."""
+
+    user = "al"
+
+    def __init__(self, kind: str, programs: str | None, directory: str, number: int = 1) -> None:
+        self.kind, self.programs, self.directory, self.port = kind, programs, directory, free_port()
+        self.url = f"jdbc:mysql://127.0.0.1:{self.port}/copies?allowPublicKeyRetrieval=true"
+        self.process: subprocess.Popen[bytes] | None = None
+        os.makedirs(directory)
+        common = ["--no-defaults", f"--datadir={directory}/data", "--innodb-flush-log-at-trx-commit=2", *(["--user=root"] if os.getuid() == 0 else [])]
+        self.command = [*common, "--bind-address=127.0.0.1", f"--socket={directory}/socket", f"--log-error={directory}/log", f"--pid-file={directory}/pid",
+                        "--log-bin=bin", f"--server-id={number}", "--default-time-zone=+02:00", "--max-binlog-size=1M", "--log-slave-updates"]
+        if programs is None:
+            install = ["mariadb-install-db", *common, "--auth-root-authentication-method=normal", "--skip-test-db"]
+            self.command, self.client = ["/usr/sbin/mariadbd", *self.command, "--binlog-format=ROW"], "mariadb"
+        else:
+            install = [f"{programs}/bin/mysqld", *common, "--initialize-insecure"]
+            gtids = ["--gtid-mode=ON", "--enforce-gtid-consistency"] if kind == "mysql-gtid" else []
+            self.command, self.client = [install[0], *self.command, "--mysqlx=OFF", "--performance-schema=OFF", *gtids], f"{programs}/bin/mysql"
+        subprocess.run(install, check=True, capture_output=True)
+
+    def start(self) -> None:
+        self.process = subprocess.Popen([*self.command, f"--port={self.port}"], stderr=subprocess.DEVNULL)
+        wait_for(lambda: self.run("SELECT 1", "mysql").returncode == 0, f"{self.kind} does not start: see {self.directory}/log")
+
+    def stop(self) -> None:
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+
+    def run(self, statements: str, database: str = "shop") -> subprocess.CompletedProcess[str]:
+        command = [self.client, "--no-defaults", f"--socket={self.directory}/socket", "-u", "root", "--default-character-set=utf8mb4", "-NBr", database]
+        return subprocess.run(command, input=statements, check=False, capture_output=True, text=True)
+
+    def ask(self, statements: str, database: str = "shop") -> list[str]:
+        done = self.run(statements, database)
+        check(done.returncode == 0, f"{self.kind}: {statements[:300]}\n{done.stderr}")
+        return done.stdout.splitlines()
+
+    def here(self) -> dict[str, str]:
+        """The options of a job that begins where the log ends now."""
+        file, offset = self.ask("SHOW MASTER STATUS" if self.programs is None else "SHOW BINARY LOG STATUS")[0].split("\t")[:2]
+        return {"scan.startup.mode": "specific-offset", "scan.startup.specific-offset.file": file, "scan.startup.specific-offset.pos": offset}
+
+    def log(self, table: str, columns: str, options: dict[str, str], name: str = "log") -> str:
+        given = {"connector": "mysql-cdc", "hostname": "127.0.0.1", "port": str(self.port), "username": "cdc", "password": "secret",
+                 "database-name": "shop", "table-name": table, "server-id": "5400-5404"} | options
+        return f"CREATE TABLE {name} ({columns}) WITH (" + ", ".join(f"'{option}' = '{value}'" for option, value in given.items()) + ");\n"
+
+
+MYSQL = [pytest.mark.nightly, pytest.mark.needs("mysql")]
+SERVERS = [pytest.param("mariadb", marks=pytest.mark.needs("mariadb")), pytest.param("mysql", marks=MYSQL), pytest.param("mysql-gtid", marks=MYSQL)]
+
+
+@pytest.fixture(scope="module", params=SERVERS)
+def runner(request, binary, module_directory):
+    csv.field_size_limit(1 << 20)
+    kind = request.param
+    database = BinlogServer(kind, None if kind == "mariadb" else f"{FOREIGN}/mysql8", f"{module_directory}/{kind}")
+    try:
+        database.start()
+        users = "".join(f"CREATE USER {user}@'127.0.0.1' IDENTIFIED BY 'secret'; GRANT {rights} TO {user}@'127.0.0.1'; " for user, rights in [
+            ("al", "ALL ON copies.*"), ("reader", "SELECT ON shop.*"), ("cdc", "SELECT, REPLICATION SLAVE, REPLICATION CLIENT ON *.*")])
+        database.ask("CREATE DATABASE shop CHARACTER SET utf8mb4; CREATE DATABASE copies CHARACTER SET utf8mb4; " + users, "mysql")
+        yield JdbcRunner(binary, database, password="secret", sink__buffer_flush__interval="100 ms")
+    finally:
+        database.stop()
+
+
+def rows_of(runner: JdbcRunner, script: str) -> list[list[str]]:
+    done = runner.run(script)
+    check(done.returncode == 0, f"{script}\n{done.stderr}")
+    return list(csv.reader(done.stdout.splitlines(keepends=True)))[1:]
+
+
+def same(runner: JdbcRunner, found: object, expected: object, what: str) -> None:
+    check(found == expected, f"{runner.database.kind}: {what}\nexpected {expected}\ngot      {found}")
+
+
+# The type there and here, a value, and its text in a result.
+VALUES = [
+    ("tinyint", "TINYINT", "-128", "-128"), ("tinyint unsigned", "SMALLINT", "255", "255"), ("tinyint(1)", "BOOLEAN", "2", "true"),
+    ("smallint", "SMALLINT", "-32768", "-32768"), ("mediumint", "INT", "-8388608", "-8388608"), ("mediumint unsigned", "INT", "16777215", "16777215"),
+    ("int(8) zerofill", "STRING", "42", "42"), ("int unsigned", "BIGINT", "4294967295", "4294967295"),
+    ("bigint", "BIGINT", "-9223372036854775808", "-9223372036854775808"),
+    ("bigint unsigned", "DECIMAL(20, 0)", "18446744073709551615", "18446744073709551615"),
+    ("float", "FLOAT", "1/3", "0.33333334"), ("double", "DOUBLE", "-1.5e300", "-1.5E300"), ("double(8, 2)", "DOUBLE", "0.1", "0.1"),
+    ("float(8, 2)", "FLOAT", "12.34", "12.34"), ("decimal(10, 2)", "DECIMAL(10, 2)", "-0.05", "-0.05"),
+    ("decimal(65, 30)", "STRING", "-12345678901234567890123456789012345.000000000123456789012345678901", "-12345678901234567890123456789012345.000000000123456789012345678901"),
+    ("decimal(18, 9) zerofill", "STRING", "7.5", "7.500000000"), ("bit(1)", "BOOLEAN", "1", "true"), ("bit(10)", "BINARY(2)", "513", "AQI="),
+    ("bit(64)", "STRING", "18446744073709551615", "18446744073709551615"), ("year", "INT", "2155", "2155"),
+    ("date", "DATE", "'1000-01-01'", "1000-01-01"), ("date", "DATE", "'0000-00-00'", ""), ("time", "TIME", "'23:59:59'", "23:59:59"),
+    ("time(1)", "STRING", "'-838:59:58.9'", "-838:59:58.9"), ("time(4)", "STRING", "'-00:00:00.0001'", "-00:00:00.0001"),
+    ("time(6)", "STRING", "'-01:02:03.000004'", "-01:02:03.000004"), ("datetime", "TIMESTAMP(0)", "'9999-12-31 23:59:59'", "9999-12-31 23:59:59"),
+    ("datetime(6)", "TIMESTAMP(6)", "'1969-07-20 20:17:40.000001'", "1969-07-20 20:17:40.000001"),
+    ("datetime(2)", "TIMESTAMP_LTZ(3)", "'2024-02-29 01:00:00.25'", "2024-02-28 23:00:00.25Z"),
+    ("timestamp(3) NULL", "TIMESTAMP_LTZ(3)", "'2024-02-29 12:00:00.123'", "2024-02-29 10:00:00.123Z"),
+    ("timestamp NULL", "TIMESTAMP(0)", "'2038-01-19 03:14:07'", "2038-01-19 03:14:07"), ("timestamp NULL", "TIMESTAMP(0)", "0", ""),
+    ("char(5)", "STRING", "'ab  '", "ab"), ("char(255)", "STRING", "REPEAT('🎈', 255)", "🎈" * 255), ("varchar(300)", "STRING", "'東京 \"x\", '", '東京 "x", '),
+    ("varchar(9) CHARACTER SET latin1", "STRING", "'Zürich €'", "Zürich €"), ("text CHARACTER SET gbk", "STRING", "'中文'", "中文"),
+    ("char(4) CHARACTER SET utf16", "STRING", "'a🎈'", "a🎈"), ("varchar(4) CHARACTER SET utf32", "STRING", "'a🎈'", "a🎈"),
+    ("tinytext", "STRING", "'a\\nb'", "a\nb"), ("mediumtext", "STRING", "REPEAT('x', 70000)", "x" * 70000), ("longblob", "BYTES", "x'00ff'", "AP8="),
+    ("binary(3)", "BYTES", "x'01'", "AQAA"), ("varbinary(3)", "BYTES", "x'0100'", "AQA="),
+    ("enum('a', 'it''s', 'ü\\\\')", "STRING", "3", "ü\\"), ("set('a', 'b', 'c')", "STRING", "'c,a'", "a,c"), ("set('a', 'b', 'c')", "ARRAY<STRING>", "'c,a'", "a;c"),
+    ("json", "STRING", "'{\"a\": [1, null]}'", '{"a": [1, null]}'), ("point", "STRING", "POINT(1, 2.5)", '{"coordinates":[1,2.5],"type":"Point","srid":0}'),
+    ("geometry", "STRING", "ST_GeomFromText('GEOMETRYCOLLECTION(MULTIPOINT(1 1), POLYGON((0 0, 1 0, 1 1, 0 0)))')",
+     '{"geometries":[{"type":"MultiPoint","coordinates":[[1,1]]},{"type":"Polygon","coordinates":[[[0,0],[1,0],[1,1],[0,0]]]}],"type":"GeometryCollection","srid":0}'),
+    ("int AS (id + 1) VIRTUAL", "INT", "DEFAULT", "2"),
+]
+OF_MARIADB = [("uuid", "STRING", f"'{text}'", text) for text in ["123e4567-e89b-12d3-a456-426655440000", "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d"]] + [
+    ("inet6", "STRING", "'2001:db8::'", "2001:db8::"), ("inet4", "STRING", "'192.0.2.0'", "192.0.2.0"), ("text UNIQUE", "STRING", "'hashed'", "hashed")]
+DOCUMENTS = [
+    "'[0, -1, 32768, -2147483649, 4294967295, 18446744073709551615, true, false, \"\", {}, []]'", "'\"a\\\\n\\\\u0001\\\\\"/é\"'", "'7'", "'null'",
+    "'[1.0, -0.0, 0.1, 1e14, 1e15, 1234567890123456.5, 1.5e20, 1e-14, 1e-15, 1.234567890123456e-15, 1e-16, -2.5e-300, 123456789012345680.0]'",
+    "JSON_OBJECT('bb', REPEAT('x', 70000), 'a', JSON_ARRAY(70000, -70000, JSON_OBJECT('k', 1.50)))",
+    "JSON_ARRAY(DATE '2024-02-29', TIME '-10:00:01.5', TIMESTAMP '2024-02-29 10:00:00.123', -0.001, CAST(REPEAT('b', 100) AS BINARY))",
+]
+
+
+def test_types(runner):
+    """A query and the log give the same values, by a definition that the server shows and by one that is in the log."""
+    database = runner.database
+    values = VALUES + (OF_MARIADB if database.programs is None else [])
+    before_table = database.here()
+    database.ask("CREATE TABLE kinds (id int PRIMARY KEY, " + ", ".join(f"c{n} {value[0]}" for n, value in enumerate(values)) + ")")
+    before_rows = database.here()
+    database.ask("SET sql_mode = ''; INSERT INTO kinds VALUES (1, " + ", ".join(value[2] for value in values) + "); INSERT INTO kinds (id) VALUES (2)")
+    columns = "id INT, " + ", ".join(f"c{n} {value[1]}" for n, value in enumerate(values))
+    for start in [{"scan.startup.mode": "snapshot"}, before_table, before_rows]:
+        done = runner.run(database.log("kinds", columns, APPEND | start) + "SELECT * FROM log LIMIT 2;")
+        check(done.returncode == 0, done.stderr)
+        full, empty = list(csv.reader(done.stdout.splitlines(keepends=True)))[1:]
+        same(runner, [(value[0], text[:200]) for value, text in zip(values, full[1:], strict=True) if text != value[3]], [], f"values, with {start}")
+        same(runner, [text for text in empty if text], ["2", "3"], "NULL")
+    shanghai = database.log("kinds", "id INT, c30 TIMESTAMP(3)", APPEND | before_rows | {"server-time-zone": "Asia/Shanghai"})
+    runner.rows(shanghai + "SELECT c30 FROM log LIMIT 1;", ['"2024-02-29 18:00:00.123"'])
+    if database.programs is not None:
+        start = database.here()
+        database.ask("CREATE TABLE documents (id serial, d json); INSERT INTO documents (d) VALUES " + ", ".join(f"({d})" for d in DOCUMENTS))
+        found = rows_of(runner, database.log("documents", "d STRING", APPEND | start) + f"SELECT * FROM log LIMIT {len(DOCUMENTS)};")
+        same(runner, [row[0].replace("x" * 70000, "…") for row in found],
+             [bytes.fromhex(d).decode().replace("x" * 70000, "…") for d in database.ask("SELECT HEX(CAST(d AS CHAR)) FROM documents ORDER BY id")], "JSON")
+    # Each may be a key by which chunks follow each other.
+    keys = {"varchar(9) CHARACTER SET latin1": "'a' 'B' 'ä1' 'Z'", "varbinary(3)": "'' x'00' x'7f' 'A'", "enum('z', 'y', 'a')": "'z' 'y' 'a'",
+            "time(1)": "'-2:00' '-1:00' '100:00'", "datetime(1)": "'2024-01-01' '2023-01-01' '1999-01-01'", "float": "0.1 -1e30 0.3", "bit(9)": "1 256 7",
+            "decimal(30, 25)": "1 1.0000000000000000000000001 -1", "bigint unsigned": "18446744073709551615 18446744073709551614 1"}
+    for number, (kind, texts) in enumerate(keys.items()):
+        rows = ", ".join(f"({text}, {n})" for text in texts.split() for n in (1, 2))
+        database.ask(f"CREATE TABLE keys{number} (k {kind}, n int, PRIMARY KEY (k, n)); INSERT INTO keys{number} VALUES {rows}")
+    count = sum(2 * len(texts.split()) for texts in keys.values())
+    table = database.log("keys[0-9]+", "k STRING, n INT, t STRING METADATA FROM 'table_name'", {"scan.startup.mode": "snapshot", "scan.incremental.snapshot.chunk.size": "1"})
+    runner.rows(table + "SELECT COUNT(*), COUNT(DISTINCT t || k || CAST(n AS STRING)) FROM log;", [f"{count},{count}"])
+
+
+def test_startup_modes(runner):
+    """Where reading begins, and which changes are told."""
+    database = runner.database
+    database.ask("CREATE TABLE s (id int PRIMARY KEY, v varchar(9)); CREATE TABLE plain (id int) ENGINE = MyISAM; INSERT INTO s VALUES (1, 'a')")
+    time.sleep(1.05 - time.time() % 1)
+    since, place = int(time.time() * 1000), database.here()
+    places = [place, {"scan.startup.mode": "timestamp", "scan.startup.timestamp-millis": str(since)}]
+    if database.kind != "mysql":
+        gtids = "".join(database.ask("SELECT @@global." + ("gtid_binlog_pos" if database.programs is None else "gtid_executed")))
+        places.append({"scan.startup.mode": "specific-offset", "scan.startup.specific-offset.gtid-set": gtids})
+    # A change that cannot be taken back brings those behind a savepoint into the log. With GTIDs MySQL refuses it.
+    lasting = "DO 0" if database.kind == "mysql-gtid" else "INSERT INTO plain VALUES (1)"
+    database.ask(f"""UPDATE s SET v = 'b'; FLUSH LOGS; UPDATE s SET id = 2; XA START 'no'; INSERT INTO s VALUES (8, 'x'); XA END 'no'; XA PREPARE 'no'; XA ROLLBACK 'no';
+        XA START 'yes'; INSERT INTO s VALUES (3, 'c'); XA END 'yes'; XA PREPARE 'yes'; XA COMMIT 'yes';
+        BEGIN; DELETE FROM s WHERE id = 2; SAVEPOINT p; INSERT INTO s VALUES (9, 'x'); {lasting}; ROLLBACK TO p; INSERT INTO s VALUES (4, 'd'); COMMIT""")
+    told = ["-U1a", "+U1b", "-D1b", "+I2b", "+I3c", "-D2b", "+I4d"]
+    columns = f"{KIND}, id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
+    for start, expected in [*((start, told) for start in places), ({"scan.startup.mode": "earliest-offset"}, ["+I1a", *told]), ({}, ["+I3c", "+I4d"])]:
+        found = rows_of(runner, database.log("s", columns, APPEND | start) + f"SELECT * FROM log LIMIT {len(expected)};")
+        same(runner, ["".join(row) for row in found], expected, str(start))
+    known = "id INT, d STRING METADATA FROM 'database_name' VIRTUAL, at TIMESTAMP_LTZ(3) METADATA FROM 'op_ts' VIRTUAL"
+    runner.rows(database.log("s", known, APPEND | place) + f"SELECT d, at >= TO_TIMESTAMP_LTZ({since // 1000}, 0) FROM log LIMIT 1;", ["shop,true"])
+
+
+def test_configuration_errors(runner):
+    """What is missing or wrong is said, with what to do."""
+    database = runner.database
+    database.ask("CREATE TABLE m (id int PRIMARY KEY, v varchar(9)); INSERT INTO m VALUES (1, 'a')")
+
+    def fails(options: dict[str, str], *parts: str, table: str = "m", columns: str = "id INT, v STRING") -> None:
+        runner.fails(database.log(table, columns, APPEND | options) + "SELECT * FROM log;", *parts)
+
+    fails({}, "there is no table shop.nowhere", table="nowhere")
+    fails({}, "has no column `w`; it has `id`, `v`", columns="w INT")
+    fails({}, "row with id = 1: column `v` of type INT: a does not fit", columns="id INT, v INT, PRIMARY KEY (id) NOT ENFORCED")
+    fails({"password": "wrong"}, "Access denied")
+    fails({"username": "reader"}, "GRANT SELECT, REPLICATION SLAVE, REPLICATION CLIENT")
+    fails({"debezium.skipped.operations": "d"}, "debezium.skipped.operations")
+    fails({"server-time-zone": "Mars"}, "Asia/Shanghai")
+    database.ask("SET GLOBAL binlog_format = MIXED, GLOBAL binlog_row_image = MINIMAL")
+    fails({}, "SET GLOBAL binlog_format = 'ROW' (it is MIXED)", "binlog_row_image = 'FULL'")
+    database.ask("SET GLOBAL binlog_format = ROW, GLOBAL binlog_row_image = FULL")
+    place = database.here()
+    database.ask("SET binlog_row_image = MINIMAL; UPDATE m SET v = 'b'")
+    fails(place, "whole rows of table shop.m", "binlog_row_image = FULL")
+    place = database.here()
+    database.ask("UPDATE m SET v = 'c'; ALTER TABLE m ADD w int FIRST")
+    fails(place, "other columns in the log", "behind the place where reading began")
+    fails(place | {"scan.startup.specific-offset.file": "bin.999999"}, "If that log was deleted")
+
+
+@contextlib.contextmanager
+def copying(runner: JdbcRunner, name: str, table: str, options: dict[str, str]) -> Iterator[Job]:
+    """A job that copies `id` and `v` into the table `name`."""
+    directory = f"{runner.database.directory}/job-{name}"
+    os.mkdir(directory)
+    runner.database.ask(f"CREATE TABLE copies.{name} (id int PRIMARY KEY, v varchar(20))")
+    columns = "id INT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
+    script = KEYS.format(directory=directory) + runner.database.log(table, columns, options) + runner.table(name, columns) + f"INSERT INTO {name} SELECT * FROM log;"
+    job = Job(runner.binary, script, directory)
+    job.start()
+    try:
+        yield job
+    finally:
+        job.kill()
+
+
+def has(runner: JdbcRunner, job: Job, name: str, expected: str) -> None:
+    wait_for(lambda: runner.database.ask(f"SELECT GROUP_CONCAT(id, v ORDER BY id) FROM copies.{name}") == [expected], f"the copy does not have {expected}", job)
+
+
+def checkpointed(job: Job) -> None:
+    """Waits for a checkpoint that has all that was read by now: the one that is under way may have begun before."""
+    def latest() -> int:
+        found = glob.glob(f"{job.checkpoints}/*/chk-*/_metadata")
+        return max((int(os.path.dirname(path).rsplit("-", 1)[1]) for path in found), default=0)
+
+    # A manifest is written before the pointer that makes it count.
+    wanted = latest() + 3
+    wait_for(lambda: latest() >= wanted, "there is no checkpoint", job)
+
+
+def said(job: Job) -> str:
+    with open(job.log, encoding="utf-8") as log:
+        return log.read()
+
+
+def test_schema_changes(runner):
+    """Tables change, come and go while the job is away."""
+    ask = runner.database.ask
+    ask("CREATE TABLE d1 (id int PRIMARY KEY, v varchar(20), w varchar(20)); INSERT INTO d1 VALUES (1, 'a', '-'); CREATE TABLE e1 LIKE d1; INSERT INTO e1 VALUES (9, 'z', '-')")
+    with copying(runner, "d", "d[0-9]", {"scan.newly-added-table.enabled": "true"}) as job:
+        has(runner, job, "d", "1a")
+        checkpointed(job)
+        job.kill()
+        ask("""ALTER TABLE d1 CHANGE v w varchar(20), CHANGE w v varchar(20) CHARACTER SET latin1; INSERT INTO d1 (id, v, w) VALUES (2, 'ü', '-');
+            ALTER TABLE d1 ADD x json FIRST, DROP w, ADD INDEX (v); INSERT INTO d1 (id, v) VALUES (3, 'c');
+            CREATE TABLE _new LIKE d1; ALTER TABLE _new MODIFY v enum('-', 'ü', 'c', 'd') AFTER x; INSERT INTO _new (id, v) SELECT id, v FROM d1;
+            RENAME TABLE d1 TO _old, _new TO d1; DROP TABLE _old; INSERT INTO d1 (id, v) VALUES (4, 'd');
+            CREATE TABLE d2 AS SELECT 'e' AS v, 5 AS id; CREATE TABLE d3 (id int, v text); INSERT INTO d3 VALUES (6, 'f'); DROP TABLE d3; TRUNCATE d2""")
+        job.start()
+        has(runner, job, "d", "1a,2ü,3c,4d,5e,6f")
+        wait_for(lambda: "shop.d3 was dropped" in said(job) and "shop.d2 was truncated" in said(job), "nobody is warned", job)
+        job.kill()
+        with open(job.command[3], encoding="utf-8") as file:
+            script = file.read()
+        with open(job.command[3], "w", encoding="utf-8") as file:
+            file.write(script.replace("d[0-9]", "[de][0-9]"))
+        job.start()
+        has(runner, job, "d", "1a,2ü,3c,4d,5e,6f,9z")
+        ask("ALTER TABLE d1 DROP v; INSERT INTO d1 (id) VALUES (7)")
+        wait_for(lambda: "table shop.d1 has no column `v`" in said(job), "a column that is gone is not named")
+
+
+TABLES = """
+CREATE TABLE numbers (n int PRIMARY KEY); INSERT INTO numbers VALUES {numbers};
+CREATE TABLE orders (name varchar(30) PRIMARY KEY, region varchar(9), amount bigint, note text);
+INSERT INTO orders SELECT CONCAT(ELT(1 + n % 3, 'Ä', 'b', 'C'), n), CONCAT('r', n % 7), n % 100, REPEAT('x', n % 50) FROM numbers;
+CREATE TABLE items0 (shop int, id bigint, price decimal(10, 2), at datetime(6), PRIMARY KEY (shop, id)); CREATE TABLE items1 LIKE items0;
+INSERT INTO items0 SELECT n % 3, n, n / 4, NOW(6) FROM numbers; INSERT INTO items1 SELECT n % 3, -n, n / 4, NULL FROM numbers;
+CREATE TABLE visits (place int); INSERT INTO visits SELECT n % 5 FROM numbers LIMIT 2000;
+CREATE TABLE copies.orders (name varchar(30) COLLATE utf8mb4_bin PRIMARY KEY, region varchar(9), amount bigint, note text);
+CREATE TABLE copies.items LIKE items0;
+CREATE TABLE copies.totals (region varchar(9) PRIMARY KEY, number bigint, total bigint);
+CREATE TABLE copies.prices (shop int PRIMARY KEY, number bigint, total decimal(30, 2));
+CREATE TABLE copies.places (place int PRIMARY KEY, number bigint);
+"""
+# A change that is told twice or not at all is seen in the sums, even if the copies are equal.
+PAIRS = {
+    "orders": "SELECT name COLLATE utf8mb4_bin AS a, region, amount, note FROM orders",
+    "items": "SELECT shop, id, price, at FROM items0 UNION ALL SELECT shop, id, price, at FROM items1",
+    "totals": "SELECT region, COUNT(*), SUM(amount) FROM orders GROUP BY region",
+    "prices": "SELECT shop, COUNT(*), SUM(price) FROM (SELECT shop, price FROM items0 UNION ALL SELECT shop, price FROM items1) AS t GROUP BY shop",
+    "places": "SELECT place, COUNT(*) FROM visits GROUP BY place",
+}
+ALTERS = ["ALTER TABLE orders ADD extra varchar(9) DEFAULT 'x' FIRST", "ALTER TABLE orders DROP extra", "ALTER TABLE orders MODIFY note text AFTER name",
+          "ALTER TABLE orders MODIFY region varchar(9) CHARACTER SET latin1 AFTER name", "ALTER TABLE items1 MODIFY price decimal(14, 2) FIRST",
+          "ALTER TABLE items0 ADD (flag bit, more json)", "ALTER TABLE items0 DROP flag, DROP more"]
+
+
+def change(rng: random.Random, rows: int) -> str:
+    k = rng.randrange(1, rows * 6 // 5)
+    name = f"'{'ÄbC'[k % 3]}{k}'"
+    return rng.choice([
+        f"INSERT INTO orders (name, region, amount, note) VALUES ({name}, 'r{k % 7}', 1, REPEAT('n', {k % 3000})) ON DUPLICATE KEY UPDATE amount = amount + 1",
+        f"UPDATE orders SET amount = amount + 1, region = 'r{k % 5}' WHERE name >= {name} ORDER BY name LIMIT 20",
+        f"DELETE FROM orders WHERE name = {name}; DELETE FROM items0 WHERE shop = {k % 3} AND id = {k}",
+        f"UPDATE IGNORE orders SET name = '{rng.choice('aäBcz')}{k}' WHERE name = {name}",
+        f"UPDATE IGNORE items1 SET shop = {rng.randrange(4)} WHERE shop = {k % 3} AND id = -{k}",
+        f"UPDATE items0 SET price = price + 1 WHERE shop = {k % 3} AND id BETWEEN {k} AND {k + 60}",
+        f"REPLACE INTO items0 (shop, id, price, at) VALUES ({k % 3}, {k}, {k % 999}.5, NOW(6))",
+        f"INSERT INTO visits VALUES ({k % 5}); DELETE FROM visits WHERE place = {k % 3} LIMIT 1" if k % 8 == 0 else "DO 0",
+    ])
+
+
+def write(database: BinlogServer, rng: random.Random, rows: int, is_over: threading.Event, counts: collections.Counter[str]) -> None:
+    """Changes rows and columns until it is over, whatever happens to the server."""
+    while not is_over.is_set():
+        ends = rng.choices(["COMMIT", "ROLLBACK"], [9, 1], k=20)
+        done = database.run("".join(f"BEGIN; {change(rng, rows)}; {change(rng, rows)}; {end};\n" for end in ends))
+        counts["transactions"] += len(ends) * (done.returncode == 0)
+        if rng.random() < 0.15:
+            counts["changes of columns"] += database.run(rng.choice(ALTERS)).returncode == 0
+        is_over.wait(0.03)
+
+
+def strike(database: BinlogServer, cluster: Cluster, what: str, rng: random.Random) -> None:
+    if what == "the server":
+        database.stop()
+        database.start()
+    elif what == "connections":
+        for number in database.ask("SELECT id FROM information_schema.processlist WHERE user = 'cdc'"):
+            database.run(f"KILL {number}")
+    else:
+        names = cluster.workers if what == "the TaskManagers" else [*cluster.rest, *cluster.workers, "zk"]
+        for name in names:
+            cluster.kill(name)
+        time.sleep(rng.uniform(0, 0.5))
+        for name in reversed(names):
+            cluster.start(name)
+
+
+def test_copies_are_exact_under_faults(runner, parameters):
+    args = parameters(faults=(4, 50), rows=6000, chunk=40)
+    database, rng, counts, written = runner.database, random.Random(args.seed), collections.Counter(), collections.Counter()
+    database.ask(TABLES.format(numbers=", ".join(f"({n + 1})" for n in range(args.rows))))
+    orders, items = "name STRING, region STRING, amount BIGINT, note STRING", "shop INT, id BIGINT, price DECIMAL(10, 2), at TIMESTAMP(6)"
+    orders, items = orders + ", PRIMARY KEY (name) NOT ENFORCED", items + ", PRIMARY KEY (shop, id) NOT ENFORCED"
+    small = {"scan.incremental.snapshot.chunk.size": str(args.chunk)}
+    script = (
+        "\n".join(line for line in KEYS.splitlines() if ".dir" not in line) + "\n"
+        + database.log("orders", orders, small, "orders_log") + database.log("items[01]", items, small, "items_log") + database.log("visits", "place INT", {}, "visits_log")
+        + runner.table("orders", orders) + runner.table("items", items) + runner.table("places", "place INT, number BIGINT, PRIMARY KEY (place) NOT ENFORCED")
+        + runner.table("totals", "region STRING, number BIGINT, total BIGINT, PRIMARY KEY (region) NOT ENFORCED")
+        + runner.table("prices", "shop INT, number BIGINT, total DECIMAL(30, 2), PRIMARY KEY (shop) NOT ENFORCED")
+        + "BEGIN STATEMENT SET; INSERT INTO orders SELECT * FROM orders_log; INSERT INTO items SELECT * FROM items_log; "
+        + "INSERT INTO totals SELECT region, COUNT(*), SUM(amount) FROM orders_log GROUP BY region; "
+        + "INSERT INTO prices SELECT shop, COUNT(*), SUM(price) FROM items_log GROUP BY shop; "
+        + "INSERT INTO places SELECT place, COUNT(*) FROM visits_log GROUP BY place; END;\n"
+    )
+    keys = ["heartbeat.interval=500 ms", "heartbeat.timeout=4 s"]
+    cluster = Cluster(runner.binary, f"keeper:{runner.binary}", f"{database.directory}/cluster", job_managers=1, task_managers=2, keys=keys)
+    is_over = threading.Event()
+    writers = [threading.Thread(target=write, args=(database, random.Random(rng.random()), args.rows, is_over, written)) for _ in range(2)]
+
+    def differing() -> list[str]:
+        shown = cluster.job(job)
+        check(not shown or shown["state"] != "FAILED", f"the job has failed: {shown and shown.get('error')}")
+        return [name for name, query in PAIRS.items() if sorted(database.ask(query)) != sorted(database.ask(f"SELECT * FROM copies.{name}"))]
+
+    try:
+        cluster.start_all()
+        cluster.leading()
+        for writer in writers:
+            writer.start()
+        job = cluster.submit(script, "-p", "2")
+        wait_for(lambda: database.ask("SELECT COUNT(*) > 0 FROM copies.items JOIN (SELECT 1 FROM copies.orders LIMIT 1) AS o") == ["1"], "nothing is copied")
+        first = cluster.newest_checkpoint()
+        wait_for(lambda: cluster.newest_checkpoint() > first + 2, "there are no checkpoints")
+        faults = ["the TaskManagers", "the server", "the whole cluster", "connections"]
+        for number in range(args.faults):
+            cluster.wait_running(job, 120)
+            time.sleep(rng.uniform(0.4, 1.2))
+            what = faults[number] if number < len(faults) else rng.choice(faults)
+            counts["while tables were read"] += int(database.ask("SELECT COUNT(*) FROM copies.items WHERE id < 0")[0]) < args.rows * 0.9
+            strike(database, cluster, what, rng)
+            counts[what] += 1
+        is_over.set()
+        for writer in writers:
+            writer.join()
+        end = time.monotonic() + 120
+        while (found := differing()) and time.monotonic() < end:
+            time.sleep(0.5)
+        check(not found, f"{database.kind}: the copies {found} are not equal; logs are in {cluster.directory}")
+    finally:
+        is_over.set()
+        cluster.stop_all()
+    check(written["transactions"] > 0, "nothing was changed")
+    print(f"{database.kind}: copies of tables with {args.rows} rows are equal, after " + ", ".join(f"{n} × {what}" for what, n in (written + counts).items()))
+
+
+@pytest.mark.nightly
+def test_kill_inside_a_large_transaction(runner):
+    """From the log's end on; the job is killed within a transaction that is too large to be held."""
+    database, count = runner.database, 1 << 17
+    directory = f"{database.directory}/job-large"
+    os.mkdir(directory)
+    database.ask("CREATE TABLE l (id serial, pad text); CREATE TABLE copies.l (k int PRIMARY KEY, number bigint); INSERT INTO l (pad) VALUES (REPEAT('x', 400))")
+    script = (KEYS.format(directory=directory) + database.log("l", "id BIGINT", {"scan.startup.mode": "latest-offset"})
+              + runner.table("l", "k INT, number BIGINT, PRIMARY KEY (k) NOT ENFORCED") + "INSERT INTO l SELECT CAST(MOD(id, 1) AS INT), COUNT(*) FROM log GROUP BY MOD(id, 1);")
+    job, readers = Job(runner.binary, script, directory), "SELECT COALESCE(MAX(id), 0) FROM information_schema.processlist WHERE command LIKE 'Binlog%'"
+
+    def told() -> int:
+        return int(database.ask("SELECT COALESCE(MAX(number), 0) FROM copies.l")[0])
+
+    before = int(database.ask(readers)[0])
+    try:
+        job.start()
+        wait_for(lambda: int(database.ask(readers)[0]) > before, "the log is not read", job)
+        time.sleep(2)
+        database.ask("BEGIN;" + "INSERT INTO l (pad) SELECT pad FROM l;" * 17 + "COMMIT")
+        wait_for(lambda: told() > count // 3, "nothing is told", job)
+        job.kill()
+        print(f"{database.kind}: killed after {told()} of {count - 1} rows of a transaction")
+        job.start()
+        database.ask("DELETE FROM l LIMIT 5")
+        wait_for(lambda: told() == count - 6, "rows are missing, or told twice", job)
+        time.sleep(1)
+        same(runner, told(), count - 6, "the rows of a large transaction")
+    finally:
+        job.kill()
+
+
+# It stops the shared server, so it comes last.
+@pytest.mark.nightly
+def test_failover(runner):
+    """A replica takes the place of its primary, and has other files."""
+    first = runner.database
+    second = BinlogServer(first.kind, first.programs, f"{first.directory}/replica", 2)
+    second.start()
+    try:
+        if first.programs is None:
+            follow = f"CHANGE MASTER TO MASTER_HOST = '127.0.0.1', MASTER_PORT = {first.port}, MASTER_USER = 'cdc', MASTER_PASSWORD = 'secret', MASTER_USE_GTID = slave_pos"
+        else:
+            follow = (f"CHANGE REPLICATION SOURCE TO SOURCE_HOST = '127.0.0.1', SOURCE_PORT = {first.port}, SOURCE_USER = 'cdc', SOURCE_PASSWORD = 'secret', "
+                      f"SOURCE_SSL = 1, SOURCE_AUTO_POSITION = {int(first.kind == 'mysql-gtid')}")
+        second.ask(f"FLUSH LOGS; FLUSH LOGS; {follow}; START REPLICA", "mysql")
+        first.ask("CREATE TABLE f (id int PRIMARY KEY, v varchar(20)); INSERT INTO f VALUES (1, 'a')")
+        with copying(runner, "f", "f", {}) as job:
+            has(runner, job, "f", "1a")
+            checkpointed(job)
+            job.kill()
+            first.ask("INSERT INTO f VALUES (2, 'b')")
+            wait_for(lambda: second.run("SELECT COUNT(*) FROM f").stdout == "2\n", "the replica does not follow")
+            second.ask("STOP REPLICA; INSERT INTO f VALUES (3, 'c')")
+            first.stop()
+            second.stop()
+            second.port, runner.database = first.port, second
+            second.command.append("--skip-slave-start")
+            second.start()
+            job.start()
+            if first.kind == "mysql":
+                wait_for(lambda: "Only with gtid_mode = ON" in said(job), "another server is not noticed")
+            else:
+                has(runner, job, "f", "1a,2b,3c")
+    finally:
+        second.stop()

@@ -1,0 +1,1 @@
+"""Shared code of the system tests: the pytest plugin, fixtures, installers, servers and clients."""

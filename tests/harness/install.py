@@ -1,0 +1,233 @@
+"""Installs third-party servers and clients on demand, into $FOREIGN_DIR or, as root, from Debian's packages.
+
+Each component has one idempotent installer. A test names its components with the `needs` marker, or requests a server
+fixture of the same name. A component that cannot be installed skips exactly those tests.
+"""
+
+import fcntl
+import functools
+import glob
+import os
+import shutil
+import subprocess
+import tarfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from harness.paths import FOREIGN, KEEPER_SCRIPTS, REST_SCRIPTS
+
+# Package servers fail now and then.
+DOWNLOAD_ATTEMPTS = 3
+RETRY_DELAY_S = 10
+COMMAND_TIMEOUT_S = 1200
+
+FLINK_VERSION = "2.3.0"
+OLD_FLINK_VERSION = "1.20.1"
+ICEBERG_VERSION = "1.10.1"
+PGJDBC_VERSION = "42.7.15"
+# Creates a network namespace, for an unprivileged user inside a user namespace.
+UNSHARE = ["unshare", *([] if os.getuid() == 0 else ["--user", "--map-root-user"]), "--net"]
+
+
+class Unavailable(Exception):
+    """A component cannot be installed on this machine."""
+
+
+def run(*command: object, attempts: int = DOWNLOAD_ATTEMPTS) -> None:
+    words = [str(word) for word in command]
+    environment = os.environ | {"FOREIGN_DIR": str(FOREIGN), "DEBIAN_FRONTEND": "noninteractive"}
+    for attempt in range(attempts):
+        time.sleep(RETRY_DELAY_S if attempt else 0)
+        try:
+            done = subprocess.run(words, check=False, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                                  stderr=subprocess.STDOUT, text=True, timeout=COMMAND_TIMEOUT_S)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise Unavailable(str(error)) from error
+        if done.returncode == 0:
+            return
+    raise Unavailable(f"`{' '.join(words)}` failed: {' '.join(done.stdout.split())[-300:]}")
+
+
+def debian(program: str, *packages: str) -> None:
+    """Installs the packages unless `program` exists: a name on the PATH, or an absolute glob pattern."""
+    if glob.glob(program) if program.startswith("/") else shutil.which(program):
+        return
+    if os.getuid() != 0:
+        raise Unavailable(f"{program} is missing: install {' '.join(packages)}")
+    apt = ["apt-get", "-qq", "-o", "Acquire::Retries=5", "-o", "DPkg::Lock::Timeout=300"]
+    run(*apt, "update")
+    run(*apt, "install", "-y", "--no-install-recommends", *packages)
+
+
+def conda(name: str, *packages: str) -> None:
+    prefix = FOREIGN / name
+    if not (prefix / "complete").exists():
+        if not shutil.which("micromamba"):
+            raise Unavailable("it comes from conda-forge, and micromamba is not on the PATH")
+        shutil.rmtree(prefix, ignore_errors=True)
+        run("micromamba", "create", "-y", "-q", "-p", prefix, "-c", "conda-forge", *packages)
+        (prefix / "complete").touch()
+
+
+def jdk() -> None:
+    debian("javac", "default-jdk-headless")
+
+
+def maven(*arguments: object) -> None:
+    debian("mvn", "maven")
+    run("mvn", "-q", "-B", *arguments)
+
+
+def maven_jar(directory: Path, artifact: str) -> None:
+    """Downloads `group:name:version` without its dependencies."""
+    _, name, version = artifact.split(":")
+    if not (directory / f"{name}-{version}.jar").exists():
+        maven("dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={directory}")
+
+
+def maven_classpath(marker: Path, directory: Path, *artifacts: str) -> None:
+    """Downloads each `group:name:version[:classifier]` with its dependencies, unless the marker file exists."""
+    if marker.exists():
+        return
+    tags = ("groupId", "artifactId", "version", "classifier")
+    fields = ("".join(f"<{tag}>{value}</{tag}>" for tag, value in zip(tags, artifact.split(":"), strict=False)) for artifact in artifacts)
+    dependencies = "".join(f"<dependency>{each}</dependency>" for each in fields)
+    directory.mkdir(parents=True, exist_ok=True)
+    pom = marker.with_name("pom.xml")
+    pom.write_text("<project><modelVersion>4.0.0</modelVersion><groupId>streamkeeper</groupId><artifactId>tests</artifactId>"
+                   f"<version>1</version><dependencies>{dependencies}</dependencies></project>")
+    maven("-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={directory}")
+    marker.touch()
+
+
+def kafka() -> None:
+    jdk()
+    maven_classpath(FOREIGN / "kafka/complete-4.4.0", FOREIGN / "kafka/lib", "org.apache.kafka:kafka_2.13:4.4.0")
+
+
+def schema_registry() -> None:
+    jdk()
+    home = FOREIGN / "registry"
+    if not any(home.glob("*-runner.jar")):
+        maven("dependency:copy", "-Dartifact=io.apicurio:apicurio-registry-app:2.3.1.Final:tar.gz:all", f"-DoutputDirectory={home}")
+        with tarfile.open(next(home.glob("*.tar.gz"))) as archive:
+            archive.extractall(home, filter="data")
+
+
+def iceberg() -> None:
+    jdk()
+    maven_classpath(
+        FOREIGN / f"iceberg/complete-{ICEBERG_VERSION}",
+        FOREIGN / "iceberg/lib",
+        f"org.apache.iceberg:iceberg-core:{ICEBERG_VERSION}",
+        f"org.apache.iceberg:iceberg-core:{ICEBERG_VERSION}:tests",
+        f"org.apache.iceberg:iceberg-data:{ICEBERG_VERSION}",
+        f"org.apache.iceberg:iceberg-parquet:{ICEBERG_VERSION}",
+        "org.apache.parquet:parquet-avro:1.16.0",
+        "org.apache.hadoop:hadoop-client-api:3.4.1",
+        "org.apache.hadoop:hadoop-client-runtime:3.4.1",
+        "org.eclipse.jetty:jetty-servlet:11.0.26",
+    )
+
+
+def flink() -> None:
+    jdk()
+    run(REST_SCRIPTS / "setup.sh", "flink", attempts=1)
+
+
+def old_flink() -> None:
+    home = FOREIGN / f"flink-{OLD_FLINK_VERSION}"
+    maven_classpath(home / "complete", home, f"org.apache.flink:flink-table-runtime:{OLD_FLINK_VERSION}")
+
+
+def flink_gateway() -> None:
+    flink()
+    maven_jar(FOREIGN / "flink/gateway", f"org.apache.flink:flink-sql-gateway:{FLINK_VERSION}")
+
+
+def flink_jdbc() -> None:
+    # Installing Flink clears its directory, so it comes first.
+    flink()
+    for artifact in (f"org.apache.flink:flink-sql-jdbc-driver-bundle:{FLINK_VERSION}", "org.slf4j:slf4j-api:1.7.36"):
+        maven_jar(FOREIGN / "flink/jdbc", artifact)
+
+
+def dbt() -> None:
+    venv = FOREIGN / "dbt-venv"
+    if (venv / "complete-1.3.11").exists():
+        return
+    # The adapter does not start on Python 3.11 or later. A pyenv shim may exist and still fail, so try each candidate.
+    for python in ["python3.10", "python3.9", *Path.home().glob(".pyenv/versions/3.10.*/bin/python")]:
+        if shutil.which(python) and subprocess.run([python, "-m", "venv", "--clear", venv], check=False, capture_output=True).returncode == 0:
+            for package in ("wheel", "dbt-flink-adapter==1.3.11"):
+                run(venv / "bin/pip", "install", "-q", "--timeout", 60, "--no-compile", package)
+            (venv / "complete-1.3.11").touch()
+            return
+    raise Unavailable("dbt-flink-adapter needs Python 3.9 or 3.10")
+
+
+def pgjdbc() -> None:
+    jdk()
+    maven_jar(FOREIGN / "postgres", f"org.postgresql:postgresql:{PGJDBC_VERSION}")
+
+
+def node_postgres() -> None:
+    debian("npm", "nodejs", "npm")
+    if not (FOREIGN / "postgres/node_modules/pg").exists():
+        run("npm", "install", "--silent", "--prefix", FOREIGN / "postgres", "pg@8.23.1")
+
+
+def mariadb() -> None:
+    debian("mariadb-install-db", "mariadb-server-core")
+    debian("mariadb", "mariadb-client-core")
+
+
+def netns() -> None:
+    debian("ip", "iproute2")
+    run(*UNSHARE, "true", attempts=1)
+
+
+COMPONENTS: dict[str, Callable[[], None]] = {
+    "chromium": lambda: run(REST_SCRIPTS / "setup.sh", "chromium", attempts=1),
+    "dbt": dbt,
+    "flink": flink,
+    "flink-gateway": flink_gateway,
+    "flink-jdbc": flink_jdbc,
+    "iceberg": iceberg,
+    "kafka": kafka,
+    "mariadb": mariadb,
+    "mysql": lambda: conda("mysql8", "mysql-server=8.4", "mysql-client=8.4"),
+    "netns": netns,
+    "node-postgres": node_postgres,
+    "old-flink": old_flink,
+    "opensearch": lambda: conda("opensearch", "opensearch=3.5"),
+    "pgbouncer": lambda: debian("pgbouncer", "pgbouncer"),
+    "pgjdbc": pgjdbc,
+    "postgres": lambda: debian("/usr/lib/postgresql/*/bin/initdb", "postgresql"),
+    "psql": lambda: debian("psql", "postgresql-client"),
+    "rest-clients": lambda: run(REST_SCRIPTS / "setup.sh", "clients", attempts=1),
+    "schema-registry": schema_registry,
+    "zookeeper": lambda: run(KEEPER_SCRIPTS / "setup.sh", attempts=1),
+}
+
+
+@contextmanager
+def install_lock() -> Iterator[None]:
+    """Serializes installers across pytest workers."""
+    FOREIGN.mkdir(parents=True, exist_ok=True)
+    with open(FOREIGN / "install.lock", "w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+@functools.cache
+def install(component: str) -> str | None:
+    """Installs a component. Returns the reason if that is impossible."""
+    try:
+        with install_lock():
+            COMPONENTS[component]()
+    except Unavailable as error:
+        return f"cannot install {component}: {error}"
+    return None

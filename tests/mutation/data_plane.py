@@ -1,0 +1,30 @@
+"""Mutations in the data plane, which its simulation must find. test_mutations.py runs this script."""
+
+from mutate import main
+
+# name, file, text, replacement
+MUTATIONS = [
+    ("a task waits for capacity before it begins", "dataflow/src/task/operator.rs",
+     "return self.pause(WaitFor::Room);", "return self.shared.wait(WaitFor::Room, None);"),
+    ("an ordered gate ignores a pending checkpoint", "dataflow/src/gate.rs",
+     "self.is_aligning() || self.announced > self.closed", "self.is_aligning()"),
+    ("a channel is read after its barrier", "dataflow/src/gate.rs",
+     "if is_ahead || channel.aligned ||", "if is_ahead ||"),
+    ("a watermark overtakes buffered rows", "dataflow/src/exchange.rs",
+     "        self.flush()?;\n        let control = ||",
+     "        if !matches!(control, Control::Watermark(_)) {\n            self.flush()?;\n        }\n        let control = ||"),
+    ("a producer is not woken when there is room", "dataflow/src/channel.rs",
+     "if room_again {", "if room_again && false {"),
+    ("credit is returned only in quarters of the window", "cluster/src/network/credit.rs",
+     "self.consumed > self.held.min(self.window / 4)", "self.consumed > self.window / 4"),
+    ("a backpressured source reports no progress", "dataflow/src/task/source.rs",
+     "let ahead = self.align();", "let ahead = self.shared.has_room() && self.align();"),
+    ("a finished source holds back its group after a leader change", "dataflow/src/job/master/adopt.rs",
+     "if task.state == TaskState::Finished { Some(None) } else { task.progress }", "task.progress"),
+    ("a finished channel ends event time beside an idle one", "dataflow/src/gate.rs",
+     "!self.idle && self.watermark < MAX_WATERMARK", "!self.idle"),
+    ("a finished task ignores a lost connection", "dataflow/src/task/shared.rs",
+     "self.out.check_connections()?;", "drop(self.out.check_connections());"),
+]
+
+main("crates", MUTATIONS, ["-p", "streamkeeper-cluster", "--test", "data_plane"], timeout_s=1800, STREAMKEEPER_SEEDS="5000")

@@ -1,0 +1,29 @@
+"""Mutation tests: each script plants bugs, one at a time, and checks that a Rust test catches each of them."""
+
+import pytest
+
+from harness.paths import ROOT
+from harness.scripts import run_python
+
+SCRIPTS = {
+    "cluster": "crates/cluster/tests/mutations.py",
+    "coordination": "crates/coordination/tests/mutations.py",
+    "data-plane": "tests/mutation/data_plane.py",
+    "dataflow": "crates/dataflow/tests/mutations.py",
+    "datastream": "crates/datastream/tests/mutations.py",
+    "keeper": "crates/keeper/tests/foreign/mutations.py",
+    "keyed-state": "tests/mutation/keyed_state.py",
+    "zookeeper-relay": "tests/mutation/zookeeper_relay.py",
+}
+each_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=list(SCRIPTS))
+
+
+@each_script
+def test_mutations_match_the_source(script):
+    run_python(script, "--check", PYTHONPATH=str(ROOT / "tests"))
+
+
+@pytest.mark.manual
+@each_script
+def test_mutations_are_caught(parameters, script):
+    run_python(script, "--only", parameters(only=".").only, PYTHONPATH=str(ROOT / "tests"))

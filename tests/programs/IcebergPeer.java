@@ -1,0 +1,106 @@
+// Iceberg's own library, for test_iceberg.py: two REST servers, and commands on standard input, each answered with lines and then `done`.
+//
+//     IcebergPeer WAREHOUSE PORT S3_WAREHOUSE PORT
+//
+// The first server has a Hadoop catalog, which the commands use as well. The second keeps its metadata in memory, for tables in S3.
+import java.io.BufferedReader;
+import java.io.InputStreamReader;
+import java.net.InetSocketAddress;
+import java.util.Arrays;
+import java.util.Map;
+import java.util.UUID;
+import java.util.stream.Collectors;
+import org.apache.hadoop.conf.Configuration;
+import org.apache.iceberg.*;
+import org.apache.iceberg.catalog.*;
+import org.apache.iceberg.data.*;
+import org.apache.iceberg.data.parquet.GenericParquetWriter;
+import org.apache.iceberg.deletes.PositionDelete;
+import org.apache.iceberg.expressions.Expressions;
+import org.apache.iceberg.hadoop.HadoopCatalog;
+import org.apache.iceberg.inmemory.InMemoryCatalog;
+import org.apache.iceberg.parquet.Parquet;
+import org.apache.iceberg.rest.*;
+import org.eclipse.jetty.server.Server;
+import org.eclipse.jetty.servlet.*;
+
+public class IcebergPeer {
+    static void serve(Catalog catalog, String port) throws Exception {
+        var handler = new ServletContextHandler();
+        handler.addServlet(new ServletHolder(new RESTCatalogServlet(new RESTCatalogAdapter(catalog))), "/*");
+        var server = new Server(new InetSocketAddress("127.0.0.1", Integer.parseInt(port)));
+        server.setHandler(handler);
+        server.start();
+    }
+
+    static Parquet.DeleteWriteBuilder deletes(Table table) {
+        var file = table.io().newOutputFile(table.location() + "/data/" + UUID.randomUUID() + ".parquet");
+        return Parquet.writeDeletes(file).forTable(table).createWriterFunc(GenericParquetWriter::create);
+    }
+
+    static void execute(Table table, String[] words) throws Exception {
+        switch (words[0]) {
+            // read TABLE COLUMN,COLUMN [COLUMN TEXT]: the rows, or those in which the column is this text.
+            case "read" -> {
+                var scan = IcebergGenerics.read(table);
+                try (var rows = (words.length > 3 ? scan.where(Expressions.equal(words[3], words[4])) : scan).build()) {
+                    for (var row : rows) {
+                        var values = Arrays.stream(words[2].split(",")).map(name -> String.valueOf(row.getField(name)));
+                        System.out.println(values.collect(Collectors.joining(",")));
+                    }
+                }
+            }
+            // delete-key TABLE COLUMN NUMBER: of a table without partitions.
+            case "delete-key" -> {
+                var key = table.schema().select(words[2]);
+                var writer = deletes(table).rowSchema(key).equalityFieldIds(key.findField(words[2]).fieldId()).buildEqualityWriter();
+                writer.write(GenericRecord.create(key).copy(words[2], Long.parseLong(words[3])));
+                writer.close();
+                table.newRowDelta().addDeletes(writer.toDeleteFile()).commit();
+            }
+            // delete-place TABLE NUMBER: the row at this place of each file.
+            case "delete-place" -> {
+                var delta = table.newRowDelta();
+                for (var task : table.newScan().planFiles()) {
+                    var writer = deletes(table).rowSchema(null).withPartition(task.partition()).buildPositionWriter();
+                    writer.write(PositionDelete.create().set(task.file().location(), Long.parseLong(words[2])));
+                    writer.close();
+                    delta.addDeletes(writer.toDeleteFile());
+                }
+                delta.commit();
+            }
+            // expire TABLE: rewrites the manifests, and lets all snapshots before that expire.
+            case "expire" -> {
+                table.rewriteManifests().clusterBy(file -> 0).commit();
+                table.expireSnapshots().expireOlderThan(Long.MAX_VALUE).retainLast(1).commit();
+            }
+            // list TABLE FORMAT: lists a file that is said to be of this format.
+            case "list" -> {
+                var file = DataFiles.builder(table.spec()).withPath(table.location() + "/data/other").withFormat(words[2]);
+                table.newAppend().appendFile(file.withFileSizeInBytes(1).withRecordCount(1).build()).commit();
+            }
+            default -> throw new IllegalArgumentException(words[0]);
+        }
+    }
+
+    public static void main(String[] arguments) throws Exception {
+        var files = new HadoopCatalog(new Configuration(), arguments[0]);
+        var objects = new InMemoryCatalog();
+        objects.initialize("objects", Map.of("warehouse", arguments[2]));
+        serve(files, arguments[1]);
+        serve(objects, arguments[3]);
+        System.out.println("done");
+        var input = new BufferedReader(new InputStreamReader(System.in));
+        for (String line; (line = input.readLine()) != null; ) {
+            var words = line.split(" ");
+            try {
+                execute(files.loadTable(TableIdentifier.parse(words[1])), words);
+            } catch (Exception | LinkageError error) {
+                error.printStackTrace();
+                System.out.println("failed: " + error);
+            }
+            System.out.println("done");
+        }
+        System.exit(0);
+    }
+}

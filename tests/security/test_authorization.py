@@ -1,0 +1,197 @@
+"""Role-based access control matches the table in docs/rest.md.
+
+Every REST route and every cluster command is tried at the leader and at a standby, anonymously and with each role. An
+undocumented route or command fails the test. Forged forwarding headers must be ignored.
+"""
+
+import concurrent.futures
+import glob
+import itertools
+import json
+import os
+import re
+import subprocess
+
+from harness.checks import expect_that, fail
+from harness.paths import ROOT
+from harness.secured_cluster import ROLES, SecuredCluster
+
+SOURCE, MANUAL = f"{ROOT}/crates/cluster/src/rest/routes.rs", f"{ROOT}/docs/rest.md"
+METHODS = ["GET", "POST", "PATCH", "PUT", "DELETE"]
+EVERYBODY = [None, *ROLES]
+NO_JOB, A_JOB = "0123456789abcdef0123456789abcdef", "ab" * 16
+SCRIPT = """
+CREATE TEMPORARY TABLE g (n BIGINT) WITH ('connector' = 'datagen', 'rows-per-second' = '1');
+CREATE TEMPORARY TABLE b (n BIGINT) WITH ('connector' = 'blackhole');
+INSERT INTO b SELECT n FROM g;
+"""
+# What a command needs to get as far as its request.
+ARGUMENTS = {
+    "sql": ["-e", "SHOW TABLES"], "run": ["-e", "SHOW TABLES"], "list": [], "info": [NO_JOB], "cancel": [NO_JOB], "savepoint": [NO_JOB],
+    "savepoint dispose": ["/nowhere"], "stop": [NO_JOB], "checkpoint": [NO_JOB], "rerun": [NO_JOB],
+    "rescale": [A_JOB, "--parallelism", "1", "--detached"],
+    "upgrade": [NO_JOB, "-e", "SELECT 1"], "events": [], "logs": [], "alerts": [], "alerts list": [], "alerts set": ["slots", "--off"],
+    "alerts test": [], "alerts acknowledge": [], "alerts silence": ["--for", "1 s"], "alerts resolve": [], "gc": [], "doctor": [],
+    "config get": ["shared/rules"], "config set": ["shared/rules", '{"a": 1}'], "config rollback": ["shared/rules", "1"],
+    "config diff": ["shared/rules"], "config history": ["shared/rules"], "config list": [],
+    "config seal": [], "config keys": ["checkpoint"], "bench cluster": ["--output", "bench"],
+}
+# It measures for minutes, and submits a job in between: it is tried as nobody only.
+LONG = {"bench cluster"}
+REFUSED = re.compile(r"needs a login|has the role `\w+`, and .* needs")
+
+
+def plain(path):
+    """A path whose variables have no names."""
+    return re.sub(r"\{[^}]*\}|:\w+", ":", path)
+
+
+def routes():
+    """Method and path of each route, as the source lists them."""
+    with open(SOURCE) as file:
+        source = file.read()
+    for module in glob.glob(f"{os.path.dirname(SOURCE)}/*.rs"):
+        name = os.path.basename(module).removesuffix(".rs")
+        with open(module) as file:
+            for constant, value in re.findall(r'const (\w+): &str = "([^"]+)"', file.read()):
+                source = source.replace(f"{name}::{constant},", f'"{value}",')
+    found = re.findall(r'\(\s*(?:MethodFilter::)?([A-Z]+),\s*[A-Z]+,\s*"([^"]+)",\s*[\w:]+,?\s*\)', source)
+    listed = len(re.findall(r"^    \((?:MethodFilter::)?[A-Z]+,|^    \($", source, re.MULTILINE))
+    if len(found) != listed or len(found) < 80:
+        fail(f"{SOURCE} lists {listed} routes, and {len(found)} of them are understood here")
+    return found
+
+
+class Manual:
+    """What docs/rest.md says."""
+
+    def __init__(self):
+        with open(MANUAL) as file:
+            self.text = file.read()
+        self.exact, self.others, self.commands, self.paths = {}, {}, {}, set()
+        login = self.text.split("## Login")[1].split("\n## ")[0]
+        for role, requests, commands in re.findall(r"^\| `?(\w+)`? \| (.*?) \| (.*?) ?\|$", login, re.MULTILINE):
+            role = None if role == "none" else role
+            if role not in EVERYBODY:
+                continue
+            for clause in requests.split(";"):
+                for method in re.findall("|".join(METHODS), re.sub("`[^`]*`", "", clause)):
+                    if "all other" in clause:
+                        self.others[method] = role
+                    self.exact.update({(method, plain(path)): role for path in re.findall("`([^`]*)`", clause)})
+            self.commands.update({command: role for command in re.findall("`([^`]*)`", commands)})
+        self.read_paths()
+
+    def read_paths(self):
+        """All paths of the tables. `…` stands for the beginning of one before it."""
+        before = []
+        for methods, paths, text in re.findall(r"^\| ([A-Z, ]+) \| (`.*?`) \| (.*) \|$", self.text, re.MULTILINE):
+            named = [path.split("?")[0] for path in re.findall("`([^`]*)`", paths)]
+            also = [path for path in re.findall("`(/[a-z/]*)`", text)]
+            for path in [*named, *(f"…{path}" for path in also)]:
+                parts = path.lstrip("…").rstrip("/")
+                begins = [""] if path.startswith("/") else before
+                whole = [plain(begin + parts) or "/" for begin in begins]
+                self.paths.update(itertools.product(methods.split(", "), whole))
+                if path.startswith("/"):
+                    steps = path.split("/")
+                    before = ["/".join(steps[:end]) for end in range(2, len(steps) + 1)]
+                elif path in named:
+                    before = before + [begin + parts for begin in before]
+
+    def role(self, method, path):
+        return self.exact.get((method, plain(path)), self.others[method])
+
+
+def commands(binary):
+    """Each command that has an option for a JobManager, with its subcommands."""
+    def told(*words):
+        done = subprocess.run([binary, *words, "--help"], capture_output=True, text=True, timeout=60, check=True)
+        listed = done.stdout.split("Commands:\n")[1].split("\n\n")[0] if "Commands:\n" in done.stdout else ""
+        return done.stdout, [name for name in re.findall(r"^  ([a-z]+)\b", listed, re.MULTILINE) if name != "help"]
+    for name in told()[1]:
+        text, below = told(name)
+        if "--jobmanager <" in text and "<COMMAND>" not in re.search("^Usage: .*", text, re.MULTILINE)[0]:
+            yield name
+        yield from (f"{name} {each}" for each in below if "--jobmanager <" in told(name, each)[0])
+
+
+class Rights:
+    def __init__(self, cluster):
+        self.cluster, self.manual = cluster, Manual()
+
+    def check(self, what, needed, is_refused):
+        """Who is refused: exactly those below the role that is needed."""
+        for user, refused in zip(EVERYBODY, is_refused, strict=False):
+            wanted = EVERYBODY.index(user) < EVERYBODY.index(needed)
+            said = "is refused" if refused else "may do it"
+            expect_that(f"{what}: {user or 'nobody'} {said}, and the manual says `{needed or 'none'}`", refused == wanted)
+
+    def check_route(self, method, path):
+        expect_that(f"{method} {path} is not in docs/rest.md", (method, plain(path)) in self.manual.paths)
+        asked = path.replace("{*scope}", "shared/rules").replace("{filename}", "x").replace("{file}", "view.js")
+        asked = re.sub(r"\{(subtaskindex|attempt|checkpointid)\}", "0", asked)
+        asked = re.sub(r"\{\w+\}", NO_JOB, asked)
+        for name in self.cluster.rest:
+            statuses = [self.cluster.send(name, method, asked, user)[0] for user in EVERYBODY]
+            expect_that(f"{method} {path} at {name} answers nobody {statuses[0]}", statuses[0] != 403)
+            self.check(f"{method} {path} at {name}", self.manual.role(method, path), [status in (401, 403) for status in statuses])
+
+    def check_command(self, command):
+        if command not in self.manual.commands or command not in ARGUMENTS:
+            return expect_that(f"`{command}` is not in docs/rest.md, or has no arguments in this test", False)
+        for name in self.cluster.rest:
+            refused = []
+            for user in EVERYBODY[:1] if command in LONG else EVERYBODY:
+                done = self.cluster.command(name, user, *command.split(), *ARGUMENTS[command])
+                said = done.stdout + done.stderr
+                refused.append(bool(REFUSED.search(said)))
+                is_understood = "Usage:" not in said and "panicked" not in said
+                expect_that(f"{command} at {name} as {user}: {said}", is_understood and (not refused[-1] or done.returncode != 0))
+            self.check(f"`{command}` at {name}", self.manual.commands[command], refused)
+
+    def check_author(self):
+        """Who has logged in is the author, whatever he says."""
+        written = self.cluster.command("jm1", "administer", "config", "set", "shared/rules", '{"a": 2}', "--author", "eve")
+        known = json.loads(self.cluster.command("jm0", "see", "config", "get", "shared/rules", "--json").stdout)
+        expect_that(f"the author is {known['author']}: {written.stderr}", known["author"] == "administer" and "has logged in" in written.stderr)
+
+    def check_strangers(self):
+        """What a client says of forwarding counts for nothing: neither is it refused for that, nor is another address written down."""
+        said = {"x-streamkeeper-forwarded-by": "jm0", "x-forwarded-for": "192.0.2.7:1 (forged)"}
+        for proof in ({}, {"x-streamkeeper-proof": "00" * 32}):
+            for name in self.cluster.rest:
+                status, text = self.cluster.send(name, "PUT", "/v1/streamkeeper/config/shared/rules", "see", headers={**said, **proof})
+                # Who forges a proof as well may be taken for a JobManager that knows no key: then nobody forwards for him.
+                expect_that(f"a forged header gets {status} {text} at {name}", status == 403)
+        status, text = self.cluster.send("jm1", "GET", "/jobs/overview", "see", headers=said)
+        expect_that(f"a forged header gets {status} {text} at a standby", status == 200)
+        self.cluster.send("jm1", "PUT", "/v1/streamkeeper/config/shared/rules", "administer", headers=said)
+        lines = []
+        for path in glob.glob(f"{self.cluster.directory}/logs/files/*audit*"):
+            with open(path) as file:
+                lines += [json.loads(line) for line in file]
+        expect_that("a forged address is in an audit log", lines and not any("192.0.2.7" in str(line) for line in lines))
+        forwarded = [line for line in lines if line.get("forwarded_for", "").startswith("127.0.0.1:")]
+        expect_that("the leader does not know the clients of a standby", forwarded)
+
+
+def test_roles_match_the_manual(binary, directory):
+    cluster = SecuredCluster(binary, directory, task_managers=1)
+    try:
+        cluster.start_all()
+        begun = cluster.command("jm0", "operate", "run", "-e", SCRIPT, "--detached", "--job-id", A_JOB)
+        if begun.returncode != 0:
+            fail(f"run: {begun.stderr}")
+        cluster.until("a job", lambda: '"RUNNING"' in cluster.send("jm0", "GET", f"/jobs/{A_JOB}/status", "see")[1])
+        rights, tried = Rights(cluster), [routes(), list(commands(binary))]
+        with concurrent.futures.ThreadPoolExecutor(4) as pool:
+            for done in [*(pool.submit(rights.check_route, *route) for route in tried[0]),
+                         *(pool.submit(rights.check_command, command) for command in tried[1])]:
+                done.result()
+        for command in set(rights.manual.commands) - set(tried[1]):
+            expect_that(f"the manual has a command `{command}` that talks to no cluster", False)
+        rights.check_author()
+        rights.check_strangers()
+    finally:
+        cluster.stop_all()

@@ -1,0 +1,102 @@
+"""PyFlink-style UDFs in one process and on a cluster: their results, and the errors when one raises, dies or hangs."""
+
+import subprocess
+import sys
+
+import pytest
+
+from harness.checks import check, until
+from harness.paths import PROGRAMS
+from processes import Cluster
+
+FUNCTIONS = ["plus", "hash_code", "price", "half", "shout", "split", "upto", "weighted", "mean", "nested", "kinds", "typed", "divides", "dies", "hangs"]
+MODULE = PROGRAMS / "shop.py"
+
+# Queries, and their rows in the end.
+QUERIES = [
+    ("SELECT plus(a, b), hash_code(c), price(a), half(b), shout(c, 2) FROM (VALUES (1, 2, 'x'), (3, NULL, 'yz')) AS t (a, b, c)",
+     ["3, 1440, 0.01, 1.0, X!!", "null, 2916, 0.03, null, YZ!!"]),
+    ("SELECT a, w, n FROM (VALUES (1, 'to be or'), (2, '')) AS t (a, s), LATERAL TABLE(split(s)) AS u (w, n)",
+     ["1, to, 2", "1, be, 2", "1, or, 2"]),
+    ("SELECT a, n FROM (VALUES (0), (2)) AS t (a) LEFT JOIN LATERAL TABLE(upto(a)) AS u (n) ON TRUE", ["0, null", "2, 0", "2, 1"]),
+    ("SELECT k, weighted(v, w), mean(v) FROM (VALUES ('a', 1, 2), ('a', 4, 1), ('b', 7, 3)) AS t (k, v, w) GROUP BY k",
+     ["a, 2.0, 2.5", "b, 7.0, 7.0"]),
+    ("SELECT nested(CAST(ROW(a) AS ROW<x INT>), MAP['k', a]) FROM (VALUES (1)) AS t (a)", ["+I[2, [k=1]]"]),
+    ("SELECT kinds(a, CAST(1.5 AS DECIMAL(5, 2)), DATE '2020-01-01', TIMESTAMP '2020-01-01 00:00:00', TIME '10:00:00') FROM (VALUES (1)) AS t (a)",
+     ["int Decimal date datetime time"]),
+    ("SELECT kinds(ARRAY[a], X'00', TRUE, 1e0, CAST(NULL AS INT)) FROM (VALUES (1)) AS t (a)",
+     ["list bytes bool float NoneType"]),
+    ("SELECT typed(a) FROM (VALUES (CAST(1 AS TINYINT))) AS t (a) WHERE typed(a) > 0", ["1"]),
+]
+# What fails, and what is told.
+FAILURES = [
+    ("SELECT divides(a) FROM (VALUES (1), (2)) AS t (a)", ["ZeroDivisionError", "in divides"]),
+    ("SELECT dies(a) FROM (VALUES (1)) AS t (a)", ["its Python process ended (signal: 9"]),
+    ("SELECT hangs(a) FROM (VALUES (1)) AS t (a)", ["took longer than 1 s for a batch"]),
+    ("SELECT typed(a) FROM (VALUES ('x')) AS t (a)", ["it takes (BIGINT)"]),
+]
+
+
+def run(binary, python, query, *options):
+    script = "".join(f"CREATE TEMPORARY FUNCTION {name} AS 'shop.{name}' LANGUAGE PYTHON;\n" for name in FUNCTIONS)
+    keys = [f"python.executable={python}", f"python.files={MODULE}"]
+    if "hangs(" in query:
+        keys.append("python.fn-execution.timeout=1 s")
+    command = [binary, "sql", "-f", "-", *options, *(part for key in keys for part in ("--set", key))]
+    return subprocess.run(command, input=script + query, check=False, capture_output=True, text=True, timeout=120)
+
+
+def rows_in_the_end(output):
+    rows = []
+    for line in output.splitlines():
+        kind, row = line[:2], line[3:-1]
+        if kind in ("+I", "+U"):
+            rows.append(row)
+        else:
+            rows.remove(row)
+    return sorted(rows)
+
+
+def check_queries(binary, python, queries, failures, *options):
+    for query, expected in queries:
+        done = run(binary, python, query, *options)
+        check(done.returncode == 0, f"{query}\n{done.stderr}")
+        check(rows_in_the_end(done.stdout) == sorted(expected), f"{query}\nexpected {expected}\ngot {done.stdout}")
+    for query, expected in failures:
+        done = run(binary, python, query, *options)
+        check(done.returncode != 0, f"{query}\ndid not fail: {done.stdout}")
+        for part in expected:
+            check(part in done.stderr, f"{query}\ndoes not say '{part}':\n{done.stderr}")
+
+
+def workers(python):
+    """Python processes that were started for functions."""
+    found = subprocess.run(["pgrep", "-f", f"^{python} -u -c import os, socket"], check=False, capture_output=True, text=True)
+    return found.stdout.split()
+
+
+@pytest.fixture
+def python():
+    """The interpreter for the UDFs. No worker process may outlive the test."""
+    pytest.importorskip("pandas")
+    pytest.importorskip("pyarrow")
+    yield sys.executable
+    until("all UDF workers have exited", lambda: not workers(sys.executable), 10)
+
+
+def test_results(binary, python):
+    check_queries(binary, python, QUERIES, [])
+
+
+def test_failures(binary, python):
+    check_queries(binary, python, [], FAILURES)
+
+
+@pytest.mark.nightly
+def test_on_a_cluster(binary, python, directory, cleanup):
+    """Only the process that plans and runs the functions differs, so a few queries suffice."""
+    cluster = Cluster(binary, f"keeper:{binary}", directory, job_managers=1, task_managers=1)
+    cleanup.callback(cluster.stop_all)
+    cluster.start_all()
+    cluster.leading()
+    check_queries(binary, python, QUERIES[:4], FAILURES[:2], "-m", f"127.0.0.1:{cluster.rest['jm0']}")
