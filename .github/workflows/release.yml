@@ -1,33 +1,48 @@
-# Makes a release of a tag such as v0.1.0. The work is done by dist/build, which runs on any machine.
+# Tests, builds and publishes a tag such as v0.1.0. dist/build does the packaging, and runs on any machine.
 name: release
 on:
   push:
     tags: ["v*"]
 permissions:
-  contents: write
-  # PyPI knows this workflow as the project's publisher.
-  id-token: write
+  contents: read
+env:
+  RUSTUP_TOOLCHAIN: 1.95.0
 jobs:
+  checks:
+    uses: ./.github/workflows/ci.yml
+    with:
+      command: .ci/run --strict
   release:
+    needs: checks
     runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+      # PyPI knows this workflow as the project's trusted publisher.
+      id-token: write
     steps:
       - uses: actions/checkout@v4
-      - name: What compiles it
+        with:
+          # The API check compares with earlier releases.
+          fetch-depth: 0
+      - name: Install the build tools
         run: |
-          rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
-          python3 -m venv "$RUNNER_TEMP/zig" && "$RUNNER_TEMP/zig/bin/pip" install ziglang cargo-zigbuild
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target x86_64-unknown-linux-musl,aarch64-unknown-linux-musl
+          python3 -m venv "$RUNNER_TEMP/zig" && "$RUNNER_TEMP/zig/bin/pip" install ziglang==0.17.1 cargo-zigbuild==0.24.1
           echo "$RUNNER_TEMP/zig/bin" >> "$GITHUB_PATH"
+          sudo apt-get update -qq
           sudo apt-get install --yes rpm binutils-aarch64-linux-gnu
-      - name: The tag is the version
+      - name: Check that the tag is the version
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: Check that released APIs still exist
+        run: python3 dist/check_api.py
       - run: dist/build --machine x86_64
       - run: dist/try
       - run: dist/build --machine aarch64 archive wheel deb rpm image
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}
-        run: gh release create "$GITHUB_REF_NAME" --generate-notes $(find target/dist -maxdepth 1 -type f ! -name streamkeeper ! -name '.*')
-      - name: What pip finds
+        run: find target/dist -maxdepth 1 -type f ! -name streamkeeper ! -name '.*' -exec gh release create "$GITHUB_REF_NAME" --generate-notes {} +
+      - name: Collect the wheels
         run: mkdir wheels && cp target/dist/*.whl wheels/
       - uses: pypa/gh-action-pypi-publish@release/v1
         with:
