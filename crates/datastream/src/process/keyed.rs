@@ -118,7 +118,7 @@ where
         let info = TaskInfo::new(context);
         let mut open = OpenContext { backend: &mut backend, info: &info };
         let state = self.function.open(&mut open).map_err(operator_error)?;
-        backend.opened()?;
+        backend.opened_with_timers()?;
         self.running = Some(RunningKeyed { backend, state, found: Vec::new() });
         Ok(())
     }
@@ -141,7 +141,7 @@ where
             self.function
                 .on_timer(time_ms, domain, state, &mut context, &mut self.out)
                 .map_err(operator_error)?;
-            backend.release(&[found]);
+            backend.release_all(&[found]);
             self.out.drain(next)?;
         }
         Ok(())
@@ -162,7 +162,7 @@ where
         let Self { running, function, .. } = before;
         let Some(RunningKeyed { backend, state, .. }) = running else { return self.open(context) };
         drop((function, state));
-        self.start(backend.reassign(context)?, context)
+        self.start(backend.reassign_with_spilled(context)?, context)
     }
 
     fn element<N: Push<F::Out>>(
@@ -200,7 +200,7 @@ where
                     self.out.drain(next)?;
                 }
             }
-            backend.release(found);
+            backend.release_all(found);
             self.out.drain(next)?;
         }
         Ok(())
@@ -235,6 +235,6 @@ where
     }
 
     fn snapshot(&mut self, _: CheckpointId) -> OperatorResult<Option<SnapshotFn>> {
-        self.running.as_mut().map(|running| running.backend.snapshot()).transpose()
+        self.running.as_mut().map(|running| running.backend.spill_and_snapshot()).transpose()
     }
 }

@@ -1,8 +1,12 @@
 //! The states and timers of a keyed function in one subtask, wherever they are: in memory, on disk, or in the checkpoint that it begins with.
 
+use std::borrow::Borrow;
+use std::hash::Hash;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
@@ -34,6 +38,8 @@ pub struct StateBackend<K> {
     clock: Arc<dyn Clock>,
     /// Where a state has a time to live.
     cleanup: Option<Cleanup>,
+    /// The key of the last [`StateBackend::set_current_key`], until it is released.
+    current: Option<Found>,
 }
 
 /// Where the cleanup is: it looks at the keys in turn.
@@ -46,7 +52,7 @@ struct Cleanup {
 
 impl<K: Key + Sync> StateBackend<K> {
     /// A backend for the key groups of `context`, that restores from it.
-    pub(crate) fn new(context: &OperatorContext) -> Self {
+    pub fn new(context: &OperatorContext) -> Self {
         let (keys, timers) = (Keys::new(context), Timers::new(context.max_parallelism));
         Self {
             held: Held { keys, states: Vec::new(), timers },
@@ -54,18 +60,79 @@ impl<K: Key + Sync> StateBackend<K> {
             restored: context.restored.clone(),
             clock: context.clock.clone(),
             cleanup: None,
+            current: None,
         }
     }
 
-    /// The backend of another subtask, which keeps what `context` says; the states are to be declared again.
-    pub(crate) fn reassign(mut self, context: &OperatorContext) -> OperatorResult<Self> {
+    /// Hands the backend over to a rescaled subtask, and drops the keys that `context` does not keep. The
+    /// states must be registered again.
+    #[must_use]
+    pub fn reassign(mut self, context: &OperatorContext) -> Self {
         if let Some(kept) = context.keeps_of(&self.held.keys.key_groups) {
             self.held.retain(&|hash| kept.keeps(hash));
-            self.cold.disk.retain(kept.groups())?;
         }
         self.held.keys.key_groups = context.key_groups.clone();
         self.held.states.iter_mut().for_each(|state| state.is_declared = false);
-        Ok(Self { restored: context.restored.clone(), clock: context.clock.clone(), cleanup: None, ..self })
+        let (restored, clock) = (context.restored.clone(), context.clock.clone());
+        Self { restored, clock, cleanup: None, current: None, ..self }
+    }
+
+    /// Like [`Self::reassign`], and also drops spilled keys. Only this crate can register states and timers,
+    /// so only its own backends spill.
+    pub(crate) fn reassign_with_spilled(mut self, context: &OperatorContext) -> OperatorResult<Self> {
+        if let Some(kept) = context.keeps_of(&self.held.keys.key_groups) {
+            self.cold.disk.retain(kept.groups())?;
+        }
+        Ok(self.reassign(context))
+    }
+
+    /// Returns the key groups that the subtask owns.
+    pub fn key_groups(&self) -> Range<u16> {
+        self.held.keys.key_groups.clone()
+    }
+
+    /// Returns the key group of a key with this [hash](crate::KeyHash::key_hash).
+    #[inline]
+    pub fn key_group(&self, hash: u64) -> u16 {
+        key_group(hash, self.held.keys.max_parallelism)
+    }
+
+    /// Returns the number of keys in memory.
+    pub fn num_keys(&self) -> usize {
+        self.held.keys.len()
+    }
+
+    /// Returns the keys in memory with their key groups, ordered by key group.
+    pub fn keys(&self) -> Vec<(u16, K)> {
+        let keys = self.held.keys.iter().map(|(key, _)| (self.key_group(key.key_hash()), key.clone()));
+        let mut keys: Vec<_> = keys.collect();
+        keys.sort_by_key(|(key_group, _)| *key_group);
+        keys
+    }
+
+    /// Makes `key`, whose key group is `key_group`, the current key. Returns the stored key.
+    ///
+    /// # Errors
+    /// Fails if the subtask does not own the key group.
+    pub fn set_current_key<Q>(&mut self, key_group: u16, key: &Q) -> OperatorResult<&K>
+    where
+        K: Borrow<Q>,
+        Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
+    {
+        self.held.keys.check_owned(key_group)?;
+        self.clean_up(1);
+        // The lookup may move keys, even if it fails.
+        self.current = None;
+        let found = self.held.keys.find_and_retain(key)?;
+        self.current = Some(found);
+        self.held.keys.enter(found)
+    }
+
+    /// Ends the processing of the current key, and removes the key if no state has a value for it.
+    pub fn release(&mut self) {
+        if let Some(found) = self.current.take() {
+            self.held.keys.release(found.bucket);
+        }
     }
 
     /// Adds a state, with what the checkpoint has of it.
@@ -161,17 +228,24 @@ impl<K: Key + Sync> StateBackend<K> {
         Ok(())
     }
 
-    /// All states are registered: adds the timers of the checkpoint, and drops what was restored.
+    /// Ends the registration of states, and frees the restored checkpoint data.
     ///
     /// # Errors
-    /// When a state of the subtask that this one was before is not registered any more; a restart does without it.
-    pub(crate) fn opened(&mut self) -> OperatorResult<()> {
+    /// Fails if a state from before [`Self::reassign`] was not registered again. A restart recovers from that.
+    pub fn opened(&mut self) -> OperatorResult<()> {
+        self.restored = RestoredState::default();
         if let Some(Named { name, .. }) = self.held.states.iter().find(|state| !state.is_declared) {
             return Err(OperatorError::recoverable(format!(
                 "state `{name}` was declared when the subtask was another, and is not any more"
             )));
         }
+        Ok(())
+    }
+
+    /// Like [`Self::opened`], and also restores the timers of the checkpoint.
+    pub(crate) fn opened_with_timers(&mut self) -> OperatorResult<()> {
         let restored = std::mem::take(&mut self.restored);
+        self.opened()?;
         for domain in TimeDomain::BOTH {
             let name = domain.state();
             let mut timers = restored.keyed(name, TIMER)?.map(|frame| {
@@ -219,7 +293,7 @@ impl<K: Key + Sync> StateBackend<K> {
         })
     }
 
-    /// Finds the keys of some records of a batch that was [prepared](Self::prepare), until they are [released](Self::release).
+    /// Finds the keys of some records of a batch that was [prepared](Self::prepare), until they are [released](Self::release_all).
     #[inline]
     pub(crate) fn find_all<T>(
         &mut self,
@@ -256,7 +330,7 @@ impl<K: Key + Sync> StateBackend<K> {
 
     /// The function has run for the keys that were found: forgets those for which no state has a value.
     #[inline]
-    pub(crate) fn release(&mut self, found: &[Found]) {
+    pub(crate) fn release_all(&mut self, found: &[Found]) {
         self.held.keys.end(found);
     }
 
@@ -310,7 +384,7 @@ impl<K: Key + Sync> StateBackend<K> {
             keys.iter().try_for_each(|key| {
                 let found = this.find(key)?;
                 visit(this.enter(found)?.0)?;
-                this.release(&[found]);
+                this.release_all(&[found]);
                 Ok::<_, OperatorError>(())
             })
         };
@@ -338,15 +412,21 @@ impl<K: Key + Sync> StateBackend<K> {
         visit(self, &keys)
     }
 
-    /// Captures all states and timers.
-    pub(crate) fn snapshot(&mut self) -> OperatorResult<SnapshotFn> {
+    /// Takes a snapshot, after spilling if memory is short: other operators may need the memory even while
+    /// this one receives no records.
+    pub(crate) fn spill_and_snapshot(&mut self) -> OperatorResult<SnapshotFn> {
         self.take_time();
-        // Others may need the room though no records come here.
         self.cold.make_room(&mut self.held, 0)?;
+        Ok(self.snapshot())
+    }
+
+    /// Captures all states and timers for a checkpoint.
+    pub fn snapshot(&self) -> SnapshotFn {
+        self.take_time();
         let (in_memory, on_disk) = (self.held.snapshot(), self.cold.disk.capture(self.held.saved()));
-        Ok(Box::new(move |writer| {
+        Box::new(move |writer| {
             in_memory(writer)?;
             on_disk(writer)
-        }))
+        })
     }
 }

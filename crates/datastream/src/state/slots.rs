@@ -5,7 +5,7 @@
 
 use std::borrow::Borrow;
 use std::cell::{Cell, RefCell};
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hash};
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -58,7 +58,7 @@ impl Slots {
 /// Where a key was found.
 #[derive(Debug, Clone, Copy)]
 pub struct Found {
-    bucket: usize,
+    pub(super) bucket: usize,
     pub(super) slot: u32,
 }
 
@@ -139,7 +139,7 @@ impl<K: Key> Keys<K> {
     pub(crate) fn find<Q>(&mut self, key: &Q) -> OperatorResult<Found>
     where
         K: Borrow<Q>,
-        Q: ?Sized + KeyHash + ToOwned<Owned = K>,
+        Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
     {
         let hash = self.hasher.hash_one(key);
         match self.index.find_entry(hash, |(kept, _)| kept.borrow() == key) {
@@ -148,13 +148,30 @@ impl<K: Key> Keys<K> {
         }
     }
 
-    fn add(&mut self, hash: u64, key: K) -> OperatorResult<Found> {
-        let key_group = key_group(key.key_hash(), self.max_parallelism);
-        if !self.key_groups.contains(&key_group) {
-            return Err(OperatorError::fatal(format!(
-                "key group {key_group} is not owned by this subtask; the exchange is wrong"
-            )));
+    /// Looks up a single key. A new key stays until it is [released](Self::release).
+    pub(super) fn find_and_retain<Q>(&mut self, key: &Q) -> OperatorResult<Found>
+    where
+        K: Borrow<Q>,
+        Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
+    {
+        self.begin(1);
+        let found = self.find(key)?;
+        self.added.clear();
+        Ok(found)
+    }
+
+    pub(super) fn check_owned(&self, key_group: u16) -> OperatorResult<()> {
+        if self.key_groups.contains(&key_group) {
+            return Ok(());
         }
+        Err(OperatorError::fatal(format!(
+            "key group {key_group} is not owned by this subtask; check that the key selector and the key's hash are \
+             deterministic"
+        )))
+    }
+
+    fn add(&mut self, hash: u64, key: K) -> OperatorResult<Found> {
+        self.check_owned(key_group(key.key_hash(), self.max_parallelism))?;
         let slot = self.free.pop().unwrap_or_else(|| {
             let mut values = self.slots.values.borrow_mut();
             values.push(0);

@@ -252,7 +252,7 @@ where
             }
         }];
         if let Some(states) = &mut self.around.states {
-            let write = states.backend.snapshot()?;
+            let write = states.backend.spill_and_snapshot()?;
             all.push(Box::new(move |writer, _| write(writer)));
         }
         Ok(all)

@@ -165,14 +165,14 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
         declare: impl FnOnce(&mut WindowStates<'_, K, W>) -> Result,
     ) -> OperatorResult<Option<Self>> {
         let mut backend = match before {
-            Some(before) => before.backend.reassign(context)?,
+            Some(before) => before.backend.reassign_with_spilled(context)?,
             None => StateBackend::new(context),
         };
         let mut declared = Declared { global: Vec::new(), of_windows: Vec::new() };
         let mut states =
             WindowStates { backend: &mut backend, declared: &mut declared, is_merging: lifetime.is_merging };
         declare(&mut states).map_err(operator_error)?;
-        backend.opened()?;
+        backend.opened_with_timers()?;
         let has_any = !(declared.global.is_empty() && declared.of_windows.is_empty());
         Ok(has_any.then_some(Self { backend, declared, lifetime }))
     }
@@ -191,7 +191,7 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
         if self.declared.of_windows.iter().any(|(_, state)| state.has(window)) {
             timers.register(self.lifetime.domain, self.lifetime.end_of(window), key.clone());
         }
-        self.backend.release(&[found]);
+        self.backend.release_all(&[found]);
         Ok(())
     }
 
@@ -203,7 +203,7 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
             for (_, state) in &self.declared.of_windows {
                 state.forget(&|window| self.lifetime.end_of(window) <= time);
             }
-            self.backend.release(&[found]);
+            self.backend.release_all(&[found]);
         }
         Ok(())
     }

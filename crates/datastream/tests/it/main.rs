@@ -15,6 +15,7 @@ mod operator_state;
 mod recovery;
 mod restored_splits;
 mod shortcuts;
+mod state_backend;
 mod ttl;
 mod ui;
 mod watermarks;
