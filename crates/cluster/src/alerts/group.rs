@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::rules::{RULES, Rule, TASKMANAGER_LOST, TASKMANAGERS_DIE};
+use super::rules::{ALL_RULES, Rule, TASKMANAGER_LOST, TASKMANAGERS_DIE};
 use super::state::Alert;
 
 /// A cause may be noticed so much later than what follows from it, in milliseconds.
@@ -45,7 +45,7 @@ pub(super) fn causes(held: &[Held<'_>]) -> Vec<Option<usize>> {
     let before: Vec<Option<usize>> = held.iter().map(before).collect();
     let first = |place: Option<usize>| {
         let mut place = place?;
-        for _ in 0..RULES.len() {
+        for _ in 0..ALL_RULES.len() {
             place = before[place].unwrap_or(place);
         }
         Some(place)

@@ -445,8 +445,9 @@ pub const CERTIFICATE: Rule = Rule {
     follows: &[],
 };
 
-/// All of them.
-pub const RULES: [Rule; 28] = [
+/// All alert rules.
+#[doc(hidden)]
+pub const ALL_RULES: &[Rule] = &[
     JOB_FAILED,
     JOB_RESTARTS,
     NO_CHECKPOINT,
@@ -477,10 +478,40 @@ pub const RULES: [Rule; 28] = [
     CERTIFICATE,
 ];
 
+/// The first 25 alert rules. The length is part of the released type, so this list cannot grow.
+#[deprecated(note = "use `ALL_RULES`, which also has the newer rules")]
+#[doc(hidden)]
+pub const RULES: [Rule; 25] = [
+    JOB_FAILED,
+    JOB_RESTARTS,
+    NO_CHECKPOINT,
+    SLOW_CHECKPOINT,
+    EVENT_TIME,
+    TASK_HANGS,
+    SKEW,
+    BACK_PRESSURE,
+    LATE_ROWS,
+    MALFORMED_ROWS,
+    ROWS_LOST,
+    SLOTS,
+    TASKMANAGER_LOST,
+    TASKMANAGERS_DIE,
+    MEMORY,
+    CHECKPOINT_DISK,
+    CLOCK,
+    NO_STANDBY,
+    NO_LEADER,
+    ZOOKEEPER_LOST,
+    ZOOKEEPER_REFUSES,
+    ZOOKEEPER_QUORUM,
+    ZOOKEEPER_LATENCY,
+    ZOOKEEPER_DISK,
+    CERTIFICATE,
+];
+
 /// The rule of this name.
 pub fn rule(name: &str) -> Option<&'static Rule> {
-    const ALL: &[Rule] = &RULES;
-    ALL.iter().find(|rule| rule.name == name)
+    ALL_RULES.iter().find(|rule| rule.name == name)
 }
 
 #[cfg(test)]
@@ -511,7 +542,7 @@ mod tests {
     #[test]
     fn the_manual_has_all_rules() {
         let mut table = "| rule | fires when | means, and what to do |\n|---|---|---|\n".to_owned();
-        for rule in &RULES {
+        for rule in ALL_RULES {
             let count = rule.threshold.map(|of| format!(": {} {}", of.default, of.unit)).unwrap_or_default();
             let is_bad = if rule.severity == Severity::Error { " (error)" } else { "" };
             let (when, time, means, change) = (rule.when, time(rule.time), rule.means, rule.change);
@@ -538,7 +569,7 @@ mod tests {
 
     #[test]
     fn each_rule_has_a_name_of_its_own_and_follows_from_others() {
-        assert!(RULES.iter().all(|of| rule(of.name) == Some(of)));
-        assert!(RULES.iter().any(|of| depth(of, RULES.len()) > 1));
+        assert!(ALL_RULES.iter().all(|of| rule(of.name) == Some(of)));
+        assert!(ALL_RULES.iter().any(|of| depth(of, ALL_RULES.len()) > 1));
     }
 }

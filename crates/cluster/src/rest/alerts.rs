@@ -13,7 +13,7 @@ use streamkeeper_zookeeper::block_on;
 
 use super::api::{Api, Call, Reply, RestError};
 use super::documents::store;
-use crate::alerts::rules::{self, RULES, Rule, Time};
+use crate::alerts::rules::{self, ALL_RULES, Rule, Time};
 use crate::alerts::settings::{Receiver, Settings, Span, merge};
 use crate::alerts::state::{Alert, Chosen, Person, Silence, kept};
 use crate::alerts::{Act, Alerts, Delivery, Shown};
@@ -39,7 +39,7 @@ pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
         "causes": causes,
         "firing": firing,
         "silences": shown.silences.iter().map(silence).collect::<Vec<_>>(),
-        "rules": RULES.iter().map(|of| rule(of, &shown)).collect::<Vec<_>>(),
+        "rules": ALL_RULES.iter().map(|of| rule(of, &shown)).collect::<Vec<_>>(),
         "receivers": receivers.map(|(name, of)| receiver(name, of, &shown)).collect::<Vec<_>>(),
         "repeat_ms": shown.settings.repeat_ms(),
         "settle_ms": shown.settings.settle_ms(),

@@ -16,7 +16,7 @@ use streamkeeper_zookeeper::{Metrics as ZooKeeperMetrics, State, Status};
 use super::api::{Api, Call, Reply, RestError};
 use super::metrics::{self, Metrics};
 use crate::alerts::Shown;
-use crate::alerts::rules::RULES;
+use crate::alerts::rules::ALL_RULES;
 use crate::jobmanager::view::{ClusterView, ProcessStatus};
 
 /// Where they are.
@@ -139,7 +139,7 @@ impl Page {
 
     /// How many alerts last, by rule. Of the cluster only the leader knows.
     fn alerts(&mut self, shown: &Shown) {
-        for rule in &RULES {
+        for rule in ALL_RULES {
             let firing = shown.firing.iter().filter(|alert| alert.rule == rule.name).count();
             let family = "streamkeeper_alerts_firing".to_owned();
             self.sample(family, || "alerts that last".to_owned(), &[("rule", rule.name)], &json!(firing));
