@@ -130,6 +130,7 @@ pub struct JobHandle {
 
 impl JobHandle {
     /// Keeps what works for the job from outside: it is dropped when the job has been waited for, or the handle is dropped.
+    #[doc(hidden)]
     pub fn keep(&mut self, guard: Box<dyn Send + Sync>) {
         self.kept.push(guard);
     }
@@ -165,6 +166,7 @@ impl JobHandle {
     }
 
     /// Asks for a checkpoint, a savepoint, or the job's end with one. The answer comes on another thread, later.
+    #[doc(hidden)]
     pub fn trigger(&self, trigger: Trigger, reply: Reply) {
         self.tell(MasterEvent::Trigger(trigger, reply));
     }
@@ -175,6 +177,7 @@ impl JobHandle {
     }
 
     /// A worker tells something.
+    #[doc(hidden)]
     pub fn report(&self, worker: &WorkerId, report: Report) {
         self.tell(MasterEvent::Report(worker.clone(), report));
     }
@@ -186,16 +189,19 @@ impl JobHandle {
     }
 
     /// A worker is gone, and all the tasks that it had.
+    #[doc(hidden)]
     pub fn worker_lost(&self, worker: &WorkerId) {
         self.tell(MasterEvent::WorkerLost(worker.clone()));
     }
 
     /// There may be enough slots now.
+    #[doc(hidden)]
     pub fn resources_changed(&self) {
         self.tell(MasterEvent::ResourcesChanged);
     }
 
     /// Ends the master and nothing else: another one adopts the job's tasks.
+    #[doc(hidden)]
     pub fn abandon(&self) {
         lock(&self.observed).leaves = true;
         self.tell(MasterEvent::Abandon);
