@@ -89,6 +89,7 @@ impl<A: Data, S: KeySelector<A>> KeyedStream<A, S> {
 }
 
 /// Two streams for one operator.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct ConnectedStreams<A: Data, B: Data> {
     topology: Rc<Topology>,
     first: FromPorts<A>,
@@ -184,6 +185,7 @@ impl<A: Data, B: Data> ConnectedStreams<A, B> {
 }
 
 /// Two streams with the same keys for one operator.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct KeyedConnectedStreams<A: Data, B: Data, S1, S2> {
     pub(crate) topology: Rc<Topology>,
     pub(crate) from: FromTwo<A, B>,

@@ -32,6 +32,7 @@ impl<L: Data, S1: KeySelector<L>> KeyedStream<L, S1> {
 }
 
 /// Two keyed streams that are about to be joined.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct IntervalJoin<L: Data, R: Data, S1, S2>(KeyedConnectedStreams<L, R, S1, S2>);
 
 impl<L: Data, R: Data, S1, S2> IntervalJoin<L, R, S1, S2> {
@@ -75,6 +76,7 @@ impl<L: Data, R: Data, S1, S2> IntervalJoin<L, R, S1, S2> {
 ///
 /// What comes behind the watermark is late: it is dropped, or goes to a side output of the operator, which
 /// [`DataStream::side_output`] gives.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct IntervalJoined<L: Data, R: Data, S1, S2> {
     streams: KeyedConnectedStreams<L, R, S1, S2>,
     lower_ms: i64,

@@ -20,6 +20,7 @@ use crate::state::Values;
 use crate::stream::DataStream;
 
 /// A stream whose records have keys.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct KeyedStream<T: Data, S: KeySelector<T>> {
     pub(crate) topology: Rc<Topology>,
     pub(crate) from: FromPorts<T>,

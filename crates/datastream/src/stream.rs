@@ -33,6 +33,21 @@ use crate::watermark::{TimestampAssigner, WatermarkGenerator, WatermarkStrategy}
 /// `P` is the task that produces it as far as it is known: each operator adds to it, so that a chain of operators is compiled
 /// as one. It is not written down by hand: a function takes `DataStream<T, impl Pipeline<Out = T>>`. A stream whose task is complete, after
 /// [`DataStream::shared`], is just `DataStream<T>`; it can be cloned, and read by several operators.
+///
+/// A branch without a sink never runs, so the compiler warns about an unused stream:
+///
+/// ```compile_fail
+/// #![deny(unused_must_use)]
+/// let env = streamkeeper_datastream::StreamExecutionEnvironment::new();
+/// env.from_sequence(0, 3).inspect(|n| println!("{n}"));
+/// ```
+///
+/// ```
+/// #![deny(unused_must_use)]
+/// let env = streamkeeper_datastream::StreamExecutionEnvironment::new();
+/// env.from_sequence(0, 3).inspect(|n| println!("{n}")).discard();
+/// ```
+#[must_use = "a stream does nothing until it ends in a sink, such as `print` or `sink_to`"]
 pub struct DataStream<T: Data, P: Pipeline<Out = T> = FromPorts<T>> {
     pub(crate) topology: Rc<Topology>,
     pub(crate) pipeline: P,

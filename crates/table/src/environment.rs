@@ -262,6 +262,7 @@ fn not_a_query(what: &str) -> SqlError {
 
 /// A query, before anything is made of it.
 #[derive(Debug)]
+#[must_use = "a query does not run until it is converted to a stream that ends in a sink"]
 pub struct Table<'a> {
     tables: &'a StreamTableEnvironment<'a>,
     text: String,

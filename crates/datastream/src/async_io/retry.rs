@@ -25,6 +25,7 @@ type IfException = Arc<dyn Fn(&(dyn Error + Send + Sync + 'static)) -> bool + Se
 /// assert_eq!(retry.delay(3), Some(Duration::from_millis(400)));
 /// assert_eq!(retry.delay(6), None);
 /// ```
+#[must_use = "a retry strategy has no effect until it is passed to an async operator"]
 pub struct AsyncRetryStrategy<O> {
     /// How often a call is repeated.
     max_attempts: u32,

@@ -28,6 +28,7 @@ pub use process::{Broadcast, BroadcastProcessFunction};
 pub use state::{BroadcastDescriptor, BroadcastState, MapStateDescriptor};
 
 /// A stream that goes to every subtask, with the state that is kept of it. Made by [`DataStream::broadcast_state`].
+#[must_use = "a broadcast stream has no effect until it is passed to `connect`"]
 pub struct BroadcastStream<R: Data, D> {
     from: FromPorts<R>,
     descriptor: D,
@@ -67,6 +68,7 @@ impl<T: Data, S: KeySelector<T>, R: Data, D> Connect<KeyedStream<T, S>> for Broa
 }
 
 /// A stream, and the broadcast stream that rules it.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct BroadcastConnectedStream<T: Data, R: Data, D> {
     main: DataStream<T>,
     broadcast: BroadcastStream<R, D>,
@@ -86,6 +88,7 @@ impl<T: Data, R: Data, D: BroadcastDescriptor> BroadcastConnectedStream<T, R, D>
 }
 
 /// A keyed stream, and the broadcast stream that rules it.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct KeyedBroadcastConnectedStream<T: Data, S: KeySelector<T>, R: Data, D> {
     main: KeyedStream<T, S>,
     broadcast: BroadcastStream<R, D>,

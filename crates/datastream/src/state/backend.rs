@@ -66,7 +66,6 @@ impl<K: Key + Sync> StateBackend<K> {
 
     /// Hands the backend over to a rescaled subtask, and drops the keys that `context` does not keep. The
     /// states must be registered again.
-    #[must_use]
     pub fn reassign(mut self, context: &OperatorContext) -> Self {
         if let Some(kept) = context.keeps_of(&self.held.keys.key_groups) {
             self.held.retain(&|hash| kept.keeps(hash));

@@ -52,6 +52,7 @@ pub enum StateVisibility {
 /// # let _ = sessions;
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use = "a TTL configuration has no effect until it is passed to a `StateDescriptor`"]
 pub struct StateTtlConfig {
     pub(crate) ttl: Duration,
     pub(crate) update_type: UpdateType,
@@ -88,6 +89,7 @@ impl StateTtlConfig {
 ///
 /// A name alone is one, too: `context.value_state("count")`.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use = "a state descriptor has no effect until it is passed to a method such as `value_state`"]
 pub struct StateDescriptor {
     pub(crate) name: String,
     pub(crate) ttl: Option<StateTtlConfig>,

@@ -63,6 +63,7 @@ impl<T> TimestampAssigner<T> for RecordTimestamps {
 /// assert_eq!(words.take(), ["to", "be"]);
 /// # Ok::<(), streamkeeper_datastream::Error>(())
 /// ```
+#[must_use = "a watermark strategy has no effect until it is passed to `assign_timestamps_and_watermarks`"]
 pub struct WatermarkStrategy<T, G = NoWatermarks, A = RecordTimestamps> {
     generator: G,
     assigner: A,

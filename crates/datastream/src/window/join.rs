@@ -62,6 +62,7 @@ pub struct Join;
 pub struct CoGroup;
 
 /// Two streams that are to be joined by key and window; `H` says how.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct TwoStreams<A: Data, B: Data, H> {
     first: DataStream<A>,
     second: DataStream<B>,
@@ -75,12 +76,14 @@ pub type JoinedStreams<A, B> = TwoStreams<A, B, Join>;
 pub type CoGroupedStreams<A, B> = TwoStreams<A, B, CoGroup>;
 
 /// Two streams, and the key of the first.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct Where<A: Data, B: Data, F, H> {
     streams: TwoStreams<A, B, H>,
     key: F,
 }
 
 /// Two streams, and the keys of both.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct EqualTo<A: Data, B: Data, F, G, H> {
     streams: TwoStreams<A, B, H>,
     keys: UnionKey<F, G>,
@@ -180,6 +183,7 @@ where
 }
 
 /// The windows of two streams. See [`WindowedStream`] for the settings.
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct WithWindow<A: Data, B: Data, S: KeySelector<Tagged<A, B>>, W, G, E, H> {
     windowed: WindowedStream<Tagged<A, B>, S, W, G, E>,
     how: PhantomData<H>,

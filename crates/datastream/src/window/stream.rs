@@ -21,6 +21,7 @@ use crate::stream::DataStream;
 ///
 /// Each function ends the description, and gives the stream of results. Where it has `_with` in its name, its second function is a closure
 /// that is told key and window; where it has `process`, it is a [`ProcessWindowFunction`].
+#[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct WindowedStream<T: Data, S: KeySelector<T>, A, G, E = NoEvictor> {
     pub(crate) stream: KeyedStream<T, S>,
     pub(crate) assigner: A,
