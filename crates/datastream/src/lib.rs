@@ -83,6 +83,7 @@ mod stream;
 mod warnings;
 mod watermark;
 pub mod window;
+mod with_state;
 
 pub use aggregate::AggregateFunction;
 pub use async_io::{AsyncDataStream, AsyncFn, AsyncFunction, AsyncRetryStrategy};

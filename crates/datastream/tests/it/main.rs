@@ -24,3 +24,4 @@ mod windows_jobs;
 mod windows_restore;
 mod windows_state;
 mod windows_triggers;
+mod with_state;
