@@ -18,7 +18,7 @@ use crate::state::{Found, Keys};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a key",
     label = "not a key",
-    note = "keys are integers, `bool`, `char`, `String`, `Vec<u8>`, `Option`s and tuples of those: give several fields as a tuple",
+    note = "keys are integers, `bool`, `char`, `String`, `Vec<u8>`, `Option`s and tuples of those, and types with `#[derive(KeyHash)]`",
     note = "a key that is a part of the record, such as a `&str`, is borrowed by `key_by_ref`"
 )]
 pub trait KeyHash: Eq + Ord + Hash {
@@ -30,7 +30,7 @@ pub trait KeyHash: Eq + Ord + Hash {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a key",
     label = "not a key",
-    note = "keys are integers, `bool`, `char`, `String`, `Vec<u8>`, `Option`s and tuples of those: give several fields as a tuple",
+    note = "keys are integers, `bool`, `char`, `String`, `Vec<u8>`, `Option`s and tuples of those, and types with `#[derive(KeyHash)]`",
     note = "a key that is a part of the record, such as a `&str`, is borrowed by `key_by_ref`"
 )]
 pub trait Key: KeyHash + Data {}

@@ -111,7 +111,28 @@ pub use side::{OutputTag, Sides};
 pub use sink::Collected;
 pub use stream::{DataStream, DataStreamSink};
 pub use streamkeeper_dataflow::batch::{Either, Records};
+#[doc(hidden)]
+pub use streamkeeper_dataflow::key_group::fold as __fold_key_hash;
 pub use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
+/// ```
+/// use serde::{Deserialize, Serialize};
+/// use streamkeeper_datastream::{KeyHash, StreamExecutionEnvironment};
+///
+/// #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, KeyHash)]
+/// # #[key_hash(crate = "streamkeeper_datastream")]
+/// struct Route {
+///     from: u32,
+///     to: u32,
+/// }
+///
+/// let env = StreamExecutionEnvironment::new();
+/// let flights = env.from_collection([(1, 2), (2, 1), (1, 2)].map(|(from, to)| (Route { from, to }, 1)));
+/// let counts = flights.key_by_ref(|(route, _)| route).sum(|(_, n)| n).map(|(_, n)| n).collect();
+/// env.execute("routes")?;
+/// assert_eq!(counts.take(), [1, 1, 2]);
+/// # Ok::<(), streamkeeper_datastream::Error>(())
+/// ```
+pub use streamkeeper_derive::KeyHash;
 pub use watermark::{
     AssignLogic, AssignTimestampsAndWatermarks, BoundedOutOfOrderness, NoWatermarks, RecordTimestamps,
     TimestampAssigner, WatermarkGenerator, WatermarkOutput, WatermarkStrategy,

@@ -2,14 +2,13 @@
 
 use syn::{Attribute, Error, LitInt, LitStr, Path, Result};
 
-/// Of the struct.
-pub(crate) fn crate_path(attributes: &[Attribute]) -> Result<Path> {
+/// Returns the path in the type's `#[name(crate = "…")]` attribute, or `default`.
+pub(crate) fn crate_path(attributes: &[Attribute], name: &str, default: &str) -> Result<Path> {
     let mut path: Option<Path> = None;
-    for attribute in attributes.iter().filter(|a| a.path().is_ident("record")) {
+    for attribute in attributes.iter().filter(|a| a.path().is_ident(name)) {
         attribute.parse_nested_meta(|meta| {
             if !meta.path.is_ident("crate") {
-                return Err(meta
-                    .error("a struct takes only `crate = \"path\"`; the other attributes stand at a field"));
+                return Err(meta.error(format!("`#[{name}]` on a type accepts only `crate = \"path\"`")));
             }
             path = Some(meta.value()?.parse::<LitStr>()?.parse()?);
             Ok(())
@@ -17,7 +16,7 @@ pub(crate) fn crate_path(attributes: &[Attribute]) -> Result<Path> {
     }
     match path {
         Some(path) => Ok(path),
-        None => syn::parse_str("::streamkeeper::record"),
+        None => syn::parse_str(default),
     }
 }
 

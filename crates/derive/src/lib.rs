@@ -1,9 +1,8 @@
-//! `#[derive(Record)]`: a struct's fields become the columns of a table.
-//!
-//! - `attributes`: what `#[record(…)]` says; `expand`: the code that is derived
+//! Derive macros: `Record` maps a struct's fields to table columns, and `KeyHash` makes a type a stream key.
 
 mod attributes;
-mod expand;
+mod key_hash;
+mod record;
 
 use proc_macro::TokenStream;
 
@@ -20,5 +19,19 @@ use proc_macro::TokenStream;
 #[proc_macro_derive(Record, attributes(record))]
 pub fn derive_record(input: TokenStream) -> TokenStream {
     let input = syn::parse_macro_input!(input as syn::DeriveInput);
-    expand::record(&input).unwrap_or_else(|e| e.to_compile_error()).into()
+    record::expand(&input).unwrap_or_else(|e| e.to_compile_error()).into()
+}
+
+/// Derives `KeyHash`, so that a struct or an enum can be the key of a stream.
+///
+/// A struct hashes like the tuple of its fields. An enum hashes the name of the variant, then its fields. The
+/// hash decides the key group of stored state, so a job cannot restore its state after a key's fields are
+/// added, removed or reordered, or its variants are renamed. Variants can be added and reordered.
+///
+/// A program that depends on `streamkeeper-datastream` instead of `streamkeeper` adds
+/// `#[key_hash(crate = "streamkeeper_datastream")]`.
+#[proc_macro_derive(KeyHash, attributes(key_hash))]
+pub fn derive_key_hash(input: TokenStream) -> TokenStream {
+    let input = syn::parse_macro_input!(input as syn::DeriveInput);
+    key_hash::expand(&input).unwrap_or_else(|e| e.to_compile_error()).into()
 }

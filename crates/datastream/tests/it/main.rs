@@ -6,6 +6,7 @@ mod basics;
 mod broadcast;
 mod changed_state;
 mod connect;
+mod derived_keys;
 mod feeds;
 mod grown_state;
 mod harness;

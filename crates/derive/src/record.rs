@@ -14,9 +14,9 @@ struct Column<'a> {
     attributes: FieldAttributes,
 }
 
-pub(crate) fn record(input: &DeriveInput) -> Result<TokenStream> {
+pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
     let columns = columns(input)?;
-    let record = crate_path(&input.attrs)?;
+    let record = crate_path(&input.attrs, "record", "::streamkeeper::record")?;
     let name = &input.ident;
     let rowtime = columns.iter().position(|c| c.attributes.rowtime);
     let keys = columns.iter().enumerate().filter(|(_, c)| c.attributes.key).map(|(i, _)| i);
