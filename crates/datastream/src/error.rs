@@ -2,9 +2,26 @@
 
 use streamkeeper_dataflow::OperatorError;
 
-/// What a function of a job returns. Any error will do: it fails the task, and the job's restart strategy decides what
-/// follows. [`OperatorError::fatal`] fails the job at once.
-pub type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+/// The result of a user function, or of `main`. Any error converts into it with `?`.
+///
+/// An error from a function fails the task, and the job's restart strategy decides what happens next.
+/// [`OperatorError::fatal`] fails the job without a restart.
+///
+/// With two arguments this is the standard `Result`, so a glob import does not hide that type:
+///
+/// ```
+/// use streamkeeper_datastream::Result;
+///
+/// fn parse(text: &str) -> Result<u32, std::num::ParseIntError> {
+///     text.parse()
+/// }
+///
+/// fn main() -> Result {
+///     assert_eq!(parse("7")?, 7);
+///     Ok(())
+/// }
+/// ```
+pub type Result<T = (), E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
 /// The runtime's form of an error of user code.
 pub(crate) fn operator_error(error: Box<dyn std::error::Error + Send + Sync>) -> OperatorError {
@@ -23,8 +40,15 @@ pub(crate) fn operator_error(error: Box<dyn std::error::Error + Send + Sync>) ->
     }
 }
 
-/// Why a job was not started, or failed.
-#[derive(Debug, thiserror::Error)]
+/// The reason why a job could not start, or failed.
+///
+/// `Debug` prints the same message as `Display`, because Rust uses `Debug` for an error that `main` returns:
+///
+/// ```
+/// let error = streamkeeper_datastream::StreamExecutionEnvironment::new().execute("empty").unwrap_err();
+/// assert_eq!(format!("{error:?}"), "No operators defined in streaming topology. Cannot execute.");
+/// ```
+#[derive(thiserror::Error)]
 pub enum Error {
     /// An argument of the program, or a key of the configuration.
     #[error("{0}")]
@@ -43,4 +67,28 @@ pub enum Error {
         /// What the runtime said.
         source: streamkeeper_dataflow::Error,
     },
+}
+
+impl std::fmt::Debug for Error {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StreamExecutionEnvironment;
+
+    #[test]
+    fn main_prints_the_message_of_a_failed_job() {
+        let main = || -> Result {
+            let env = StreamExecutionEnvironment::new();
+            env.from_sequence(0, 1).for_each(|_| Err(OperatorError::fatal("no \"price\"").into()));
+            env.execute("orders")?;
+            Ok(())
+        };
+        let printed = format!("{:?}", main().expect_err("the sink fails"));
+        assert!(printed.starts_with("job orders: ") && printed.contains("no \"price\""), "{printed}");
+    }
 }

@@ -2,8 +2,10 @@
 
 use streamkeeper_sql::error::SqlError;
 
-/// Why a job is not what it should be, or failed.
-#[derive(Debug, thiserror::Error)]
+/// An invalid SQL statement, or an invalid or failed job.
+///
+/// `Debug` prints the same message as `Display`, because Rust uses `Debug` for an error that `main` returns.
+#[derive(thiserror::Error)]
 pub enum Error {
     /// A statement means nothing, or its rows are not the records that are wanted.
     #[error("{message}")]
@@ -25,5 +27,11 @@ impl Error {
 
     pub(crate) fn sql_in(text: &str, source: SqlError) -> Self {
         Self::Sql { message: source.render(text, None), source }
+    }
+}
+
+impl std::fmt::Debug for Error {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(self, f)
     }
 }

@@ -53,7 +53,8 @@ fn a_process_function_takes_over_the_state_of_a_closure() -> Result {
     let mut closure =
         OperatorHarness::new(|keys| keys.key_by(|key: &char| *key).map_with_state(count).uid("count"))?;
     "aa".chars().try_for_each(|key| closure.push(key, 0))?;
-    let function = OperatorHarness::new(|keys| keys.key_by(|key: &char| *key).process(ReadCount).uid("count"))?;
+    let function =
+        OperatorHarness::new(|keys| keys.key_by(|key: &char| *key).process(ReadCount).uid("count"))?;
     let mut function = function.restore(&closure.snapshot()?, 0, 1)?;
     "ab".chars().try_for_each(|key| function.push(key, 0))?;
     assert_eq!(function.take_records(), [(Some(2), 0), (None, 0)]);
