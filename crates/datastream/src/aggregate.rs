@@ -2,7 +2,7 @@
 
 use crate::Data;
 
-/// Adds records to an accumulator, and makes a result of it.
+/// An incremental aggregation: adds records to an accumulator, and computes a result from the accumulator.
 ///
 /// ```
 /// use streamkeeper_datastream::AggregateFunction;
@@ -31,22 +31,22 @@ use crate::Data;
 /// }
 /// ```
 pub trait AggregateFunction: Clone + Send + Sync + 'static {
-    /// What is added.
+    /// The type of the input records.
     type In;
-    /// What is kept.
+    /// The intermediate aggregate, which is stored in state.
     type Accumulator: Data;
-    /// What comes out.
+    /// The type of the result.
     type Out: Data;
 
-    /// An accumulator to which nothing was added.
+    /// Creates an empty accumulator.
     fn create_accumulator(&self) -> Self::Accumulator;
 
-    /// Adds a record.
+    /// Adds a record to the accumulator.
     fn add(&self, value: Self::In, accumulator: &mut Self::Accumulator);
 
-    /// The result of all that was added.
+    /// Computes the result from the accumulator.
     fn result(&self, accumulator: &Self::Accumulator) -> Self::Out;
 
-    /// One accumulator of two: session windows merge.
+    /// Merges two accumulators. Called when windows merge, as session windows do.
     fn merge(&self, a: Self::Accumulator, b: Self::Accumulator) -> Self::Accumulator;
 }

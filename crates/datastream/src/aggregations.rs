@@ -1,4 +1,4 @@
-//! Flink's `sum`, `min`, `max`, `minBy` and `maxBy`: reduces of one field, or by one.
+//! Flink's `sum`, `min`, `max`, `minBy` and `maxBy`, implemented as reduce functions.
 
 use std::ops::AddAssign;
 
@@ -43,10 +43,10 @@ fn pick_by<T: 'static, N: 'static>(
     move |a, b| if takes(&value(&b), &value(&a)) { b } else { a }
 }
 
-/// The same for keys and for windows: both have a `reduce`.
+/// Generates the aggregations for keyed and for windowed streams, which both have a `reduce`.
 macro_rules! aggregations {
     () => {
-        /// Adds up a field; all others are those of the first record.
+        /// Sums a field. All other fields keep the values of the first record.
         ///
         /// ```
         /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -67,7 +67,8 @@ macro_rules! aggregations {
             self.reduce(add(field))
         }
 
-        /// Keeps the least value of a field; all others are those of the first record. See [`Self::min_by`].
+        /// Computes the minimum of a field. All other fields keep the values of the first record;
+        /// [`Self::min_by`] returns the whole record instead.
         pub fn min<N, F>(self, field: F) -> DataStream<T, Keyed<T, impl Stage<T, Out = T>>>
         where
             N: PartialOrd + Clone + 'static,
@@ -76,7 +77,8 @@ macro_rules! aggregations {
             self.reduce(pick(field, |other, own| other < own))
         }
 
-        /// Keeps the greatest value of a field; all others are those of the first record. See [`Self::max_by`].
+        /// Computes the maximum of a field. All other fields keep the values of the first record;
+        /// [`Self::max_by`] returns the whole record instead.
         pub fn max<N, F>(self, field: F) -> DataStream<T, Keyed<T, impl Stage<T, Out = T>>>
         where
             N: PartialOrd + Clone + 'static,
@@ -85,7 +87,7 @@ macro_rules! aggregations {
             self.reduce(pick(field, |other, own| other > own))
         }
 
-        /// Keeps the record with the least value; of several the first.
+        /// Selects the record with the minimum value. On a tie, the first record wins.
         pub fn min_by<N, F>(self, value: F) -> DataStream<T, Keyed<T, impl Stage<T, Out = T>>>
         where
             N: PartialOrd + 'static,
@@ -94,7 +96,7 @@ macro_rules! aggregations {
             self.reduce(pick_by(value, |other, own| other < own))
         }
 
-        /// Keeps the record with the greatest value; of several the first.
+        /// Selects the record with the maximum value. On a tie, the first record wins.
         pub fn max_by<N, F>(self, value: F) -> DataStream<T, Keyed<T, impl Stage<T, Out = T>>>
         where
             N: PartialOrd + 'static,

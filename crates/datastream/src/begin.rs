@@ -1,5 +1,4 @@
-//! Where a task's records come from: other tasks ([`FromPorts`]), two kinds of them ([`FromTwo`]), or the outside
-//! ([`FromSource`]).
+//! Task inputs: upstream tasks ([`FromPorts`]), two typed inputs ([`FromTwo`]), or a source ([`FromSource`]).
 
 use std::any::Any;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use crate::watermark::{
     AssignTimestampsAndWatermarks, TimestampAssigner, WatermarkGenerator, WatermarkStrategy,
 };
 
-/// The output of a task, and how its rows are dealt out to the next.
+/// The output of an upstream task, and how it is partitioned for the next task.
 #[derive(Clone)]
 pub(crate) struct Upstream<T> {
     pub(crate) port: Port<Records<T>>,
@@ -38,7 +37,7 @@ impl<T: Data> Upstream<T> {
     }
 }
 
-/// Records of other tasks; of several when streams were united.
+/// A task input that reads from an upstream task, or from several after a union.
 #[derive(Clone)]
 pub struct FromPorts<T> {
     pub(crate) upstreams: Vec<Upstream<T>>,
@@ -64,7 +63,7 @@ impl<T: Data> FromPorts<T> {
     }
 }
 
-/// Records of a source.
+/// A task input that reads from a source.
 #[derive(Clone)]
 pub struct FromSource<T> {
     pub(crate) node: Arc<SourceNode<Records<T>>>,
@@ -80,7 +79,7 @@ fn copy<T>(node: &SourceNode<Records<T>>) -> SourceNode<Records<T>> {
     }
 }
 
-/// Records of two types, for an operator with two inputs.
+/// The two inputs of a two-input operator.
 #[derive(Clone)]
 pub struct FromTwo<A, B> {
     pub(crate) first: Vec<Upstream<A>>,

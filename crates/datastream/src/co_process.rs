@@ -1,6 +1,6 @@
-//! Functions with two inputs.
+//! Process functions with two inputs.
 //!
-//! To the runtime such a function is one of a single input whose records are [`Either`]: [`Co`] is the bridge.
+//! [`Co`] adapts such a function to a single input of [`Either`] records.
 
 use streamkeeper_dataflow::batch::Either;
 use streamkeeper_dataflow::time::Timestamp;
@@ -12,7 +12,7 @@ use crate::process::{
     KeyedContext, KeyedProcessFunction, OpenContext, ProcessContext, ProcessFunction, TaskInfo, TimeDomain,
 };
 
-/// A function of the records of two streams, without keyed state.
+/// Processes the records of two connected streams, without keyed state.
 ///
 /// ```
 /// use streamkeeper_datastream::{
@@ -47,22 +47,22 @@ use crate::process::{
 /// # Ok::<(), streamkeeper_datastream::Error>(())
 /// ```
 pub trait CoProcessFunction<A, B>: Clone + Send + Sync + 'static {
-    /// What it emits.
+    /// The type of the output records.
     type Out: Data;
 
     /// Called once in each subtask, before the first record.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn open(&mut self, info: &TaskInfo) -> Result {
         let _ = info;
         Ok(())
     }
 
-    /// Handles a record of the first stream.
+    /// Processes a record of the first stream.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element1(
         &mut self,
         value: A,
@@ -70,10 +70,10 @@ pub trait CoProcessFunction<A, B>: Clone + Send + Sync + 'static {
         out: &mut Collector<Self::Out>,
     ) -> Result;
 
-    /// Handles a record of the second stream.
+    /// Processes a record of the second stream.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element2(
         &mut self,
         value: B,
@@ -82,8 +82,8 @@ pub trait CoProcessFunction<A, B>: Clone + Send + Sync + 'static {
     ) -> Result;
 }
 
-/// A function of the records of two streams with the same keys, and what it keeps for each key. `State` holds the states that
-/// `open` declared; states and timers are shared by both inputs.
+/// Processes the records of two connected streams with the same key type. Both inputs share keyed state and
+/// timers.
 ///
 /// ```
 /// use streamkeeper_datastream::state::ValueState;
@@ -143,21 +143,21 @@ pub trait CoProcessFunction<A, B>: Clone + Send + Sync + 'static {
 /// # Ok::<(), streamkeeper_datastream::Error>(())
 /// ```
 pub trait KeyedCoProcessFunction<K, A, B>: Clone + Send + Sync + 'static {
-    /// What it emits.
+    /// The type of the output records.
     type Out: Data;
-    /// The states it works with.
+    /// The state handles that `open` returns: one handle, or a tuple or struct of several.
     type State: 'static;
 
     /// Declares the states. Called once in each subtask, before the first record.
     ///
     /// # Errors
-    /// Those of the declarations, or any, to fail the task.
+    /// Any error, such as an invalid state declaration, fails the task.
     fn open(&mut self, context: &mut OpenContext<'_, K>) -> Result<Self::State>;
 
-    /// Handles a record of the first stream. States give the values of its key.
+    /// Processes a record of the first stream. State is scoped to the record's key.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element1(
         &mut self,
         value: A,
@@ -166,10 +166,10 @@ pub trait KeyedCoProcessFunction<K, A, B>: Clone + Send + Sync + 'static {
         out: &mut Collector<Self::Out>,
     ) -> Result;
 
-    /// Handles a record of the second stream. States give the values of its key.
+    /// Processes a record of the second stream. State is scoped to the record's key.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element2(
         &mut self,
         value: B,
@@ -178,10 +178,10 @@ pub trait KeyedCoProcessFunction<K, A, B>: Clone + Send + Sync + 'static {
         out: &mut Collector<Self::Out>,
     ) -> Result;
 
-    /// A timer is due, set for either input. States give the values of its key.
+    /// Called when a timer fires, whichever input registered it. State is scoped to the timer's key.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn on_timer(
         &mut self,
         time_ms: Timestamp,
@@ -195,7 +195,7 @@ pub trait KeyedCoProcessFunction<K, A, B>: Clone + Send + Sync + 'static {
     }
 }
 
-/// A function of two inputs as one of a single input.
+/// Adapts a two-input function to a single input of [`Either`] records.
 #[derive(Clone)]
 pub struct Co<F>(pub(crate) F);
 

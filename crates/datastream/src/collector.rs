@@ -1,14 +1,14 @@
-//! What a function emits.
+//! The collector through which a function emits records.
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::time::Timestamp;
 
 use crate::chain::Push;
 
-/// So many records are worth passing on.
+/// The number of buffered records at which an operator forwards them.
 const FULL: usize = 1024;
 
-/// Takes the records that a function emits; they go on after it has returned.
+/// Collects the records that a function emits. They are sent downstream after the function returns.
 #[derive(Debug)]
 pub struct Collector<O> {
     records: Vec<(O, Timestamp)>,
@@ -22,13 +22,13 @@ impl<O> Default for Collector<O> {
 }
 
 impl<O> Collector<O> {
-    /// Emits a record with the event time of the record that came in, or of the timer.
+    /// Emits a record with the timestamp of the input record or timer.
     #[inline]
     pub fn collect(&mut self, value: O) {
         self.records.push((value, self.timestamp));
     }
 
-    /// Emits a record with an event time of its own, in milliseconds.
+    /// Emits a record with the given event time, in milliseconds.
     #[inline]
     pub fn collect_with_timestamp(&mut self, value: O, timestamp: Timestamp) {
         self.records.push((value, timestamp));

@@ -1,6 +1,7 @@
-//! Where an environment has a job's configuration documents from.
+//! Sources of a job's live configuration documents.
 //!
-//! Invariant: a job begins under what its source says when it is started; what changes then reaches it as long as it runs.
+//! Invariant: a job starts with the documents that are current at its start, and receives updates for as long
+//! as it runs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,17 +12,17 @@ use streamkeeper_dataflow::live_config::ConfigSnapshot;
 
 use crate::error::Result;
 
-/// Begins to pass changes on to a job; goes on until the result is dropped, which is when the job has ended or nobody holds
-/// its handle.
+/// Starts forwarding configuration updates to a job. Forwarding stops when the returned guard is dropped,
+/// which happens when the job has ended or its handle is dropped.
 pub type Follow = Box<dyn FnOnce(Reconfigurer) -> Result<Box<dyn Send + Sync>>>;
 
-/// Gives a job its configuration documents.
+/// Provides a job's live configuration documents.
 pub trait ConfigSource {
-    /// The documents that the job `job` addresses by these names, as they are now, and what follows their changes. A
-    /// document that does not exist yet is left out. `config` is the environment's configuration.
+    /// Returns the current revisions of `documents` for the job named `job`, and a function that subscribes
+    /// to updates. Documents that do not exist yet are omitted. `config` is the environment's configuration.
     ///
     /// # Errors
-    /// When they cannot be read: the job is not started.
+    /// Fails if the documents cannot be read. The job then does not start.
     fn open(
         &self,
         job: &str,
@@ -30,9 +31,9 @@ pub trait ConfigSource {
     ) -> Result<(Arc<ConfigSnapshot>, Follow)>;
 }
 
-/// Documents that are given beforehand, and change by
-/// [`JobHandle::reconfigure`](streamkeeper_dataflow::job::JobHandle::reconfigure) only: for tests, and for programs that have
-/// them from elsewhere.
+/// Fixed documents, which change only through
+/// [`JobHandle::reconfigure`](streamkeeper_dataflow::job::JobHandle::reconfigure). For tests, and for
+/// programs that load the documents themselves.
 impl ConfigSource for ConfigSnapshot {
     fn open(&self, _: &str, names: &BTreeSet<String>, _: &Config) -> Result<(Arc<ConfigSnapshot>, Follow)> {
         let given = self.documents().filter(|(name, _)| names.contains(*name));

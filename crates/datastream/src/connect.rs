@@ -1,6 +1,6 @@
 //! Two streams of different types, read by one operator: Flink's `connect`.
 //!
-//! Invariant: the order of each input is kept; between the two there is none.
+//! Invariant: each input's order is preserved. The order between the inputs is undefined.
 
 use std::rc::Rc;
 
@@ -19,17 +19,17 @@ use crate::keyed::KeyedStream;
 use crate::process::{KeyedProcess, Process};
 use crate::stream::DataStream;
 
-/// What `Left`, a stream or a keyed stream, can be connected with.
+/// A stream that can be passed to the `connect` method of `Left`, a stream or a keyed stream.
 #[diagnostic::on_unimplemented(
     message = "`{Left}` cannot be connected with `{Self}`",
     label = "not connectable",
     note = "a stream is connected with a stream or with broadcast state; a keyed stream with broadcast state or with a keyed stream whose key has the same type"
 )]
 pub trait Connect<Left> {
-    /// Both together.
+    /// The type of the connected streams.
     type Connected;
 
-    /// Both together, `left` first.
+    /// Connects the streams, with `left` as the first input.
     fn after(self, left: Left) -> Self::Connected;
 }
 
@@ -58,8 +58,8 @@ where
 }
 
 impl<A: Data, P: Pipeline<Out = A>> DataStream<A, P> {
-    /// Brings the stream together with another of any type, for an operator that reads both; or with broadcast state
-    /// ([`DataStream::broadcast_state`]), for one whose rules change while it runs.
+    /// Connects this stream with a stream of any type, for a two-input operator, or with a broadcast stream
+    /// ([`DataStream::broadcast_state`]).
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -79,8 +79,8 @@ impl<A: Data, P: Pipeline<Out = A>> DataStream<A, P> {
 }
 
 impl<A: Data, S: KeySelector<A>> KeyedStream<A, S> {
-    /// Brings the stream together with another that has the same keys, for an operator whose state both inputs share; or
-    /// with broadcast state ([`DataStream::broadcast_state`]).
+    /// Connects this stream with a stream of the same key type, for an operator whose inputs share state, or
+    /// with a broadcast stream ([`DataStream::broadcast_state`]).
     ///
     /// See [`KeyedCoProcessFunction`] for an example.
     pub fn connect<C: Connect<Self>>(self, other: C) -> C::Connected {
@@ -88,7 +88,7 @@ impl<A: Data, S: KeySelector<A>> KeyedStream<A, S> {
     }
 }
 
-/// Two streams for one operator.
+/// Two streams that are the inputs of one operator. Created by [`DataStream::connect`].
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct ConnectedStreams<A: Data, B: Data> {
     topology: Rc<Topology>,
@@ -96,7 +96,7 @@ pub struct ConnectedStreams<A: Data, B: Data> {
     second: FromPorts<B>,
 }
 
-/// An operator with two inputs, at the beginning of its task.
+/// The pipeline of a task that starts with a two-input operator.
 pub type Two<A, B, G> = Then<FromTwo<A, B>, G>;
 
 impl<A: Data, B: Data> ConnectedStreams<A, B> {
@@ -110,7 +110,7 @@ impl<A: Data, B: Data> ConnectedStreams<A, B> {
         DataStream::new(self.topology, from).then(kind, stage)
     }
 
-    /// Transforms each record, those of the first stream by `first`, those of the second by `second`.
+    /// Transforms the records of the first stream with `first`, and those of the second with `second`.
     ///
     /// See [`DataStream::connect`] for an example.
     pub fn map<O, F1, F2>(self, first: F1, second: F2) -> DataStream<O, Two<A, B, CoMap<F1, F2>>>
@@ -122,7 +122,7 @@ impl<A: Data, B: Data> ConnectedStreams<A, B> {
         self.then("Co-Map", CoMap(first, second))
     }
 
-    /// Makes any number of records of each.
+    /// Transforms each record into zero or more records.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -157,7 +157,7 @@ impl<A: Data, B: Data> ConnectedStreams<A, B> {
         self.then("Co-Flat Map", CoFlatMap(first, second))
     }
 
-    /// Applies a function that can ask for times and emit to side outputs.
+    /// Applies a process function, which can read timestamps and the watermark, and emit to side outputs.
     ///
     /// See [`CoProcessFunction`] for an example.
     #[expect(clippy::type_complexity, reason = "it is not written down by hand")]
@@ -168,7 +168,7 @@ impl<A: Data, B: Data> ConnectedStreams<A, B> {
         self.then("Co-Process", Process(Co(function)))
     }
 
-    /// Brings together the records with the same key, of both streams: they go to the same subtask, and share state.
+    /// Partitions both streams by key. Records with the same key go to the same subtask, and share state.
     pub fn key_by<K, F1, F2>(self, first: F1, second: F2) -> KeyedConnectedStreams<A, B, KeyFn<F1>, KeyFn<F2>>
     where
         F1: Fn(&A) -> K + Clone + Send + Sync + 'static,
@@ -184,7 +184,7 @@ impl<A: Data, B: Data> ConnectedStreams<A, B> {
     }
 }
 
-/// Two streams with the same keys for one operator.
+/// Two streams with the same key type that are the inputs of one operator.
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct KeyedConnectedStreams<A: Data, B: Data, S1, S2> {
     pub(crate) topology: Rc<Topology>,
@@ -192,7 +192,7 @@ pub struct KeyedConnectedStreams<A: Data, B: Data, S1, S2> {
     pub(crate) keys: BothKeys<S1, S2>,
 }
 
-/// A keyed operator with two inputs, at the beginning of its task.
+/// The pipeline of a task that starts with a keyed two-input operator.
 pub type KeyedTwo<A, B, F, S1, S2> = Two<A, B, KeyedProcess<Co<F>, BothKeys<S1, S2>>>;
 
 impl<A, B, S1, S2> KeyedConnectedStreams<A, B, S1, S2>
@@ -226,7 +226,7 @@ where
     }
 }
 
-/// One record for each.
+/// The stage of [`ConnectedStreams::map`].
 #[derive(Clone)]
 pub struct CoMap<F1, F2>(F1, F2);
 
@@ -262,7 +262,7 @@ impl<A, B, O, F1: FnMut(A) -> O, F2: FnMut(B) -> O> Logic<Either<A, B>> for CoMa
     }
 }
 
-/// Any number of records for each.
+/// The stage of [`ConnectedStreams::flat_map`].
 #[derive(Clone)]
 pub struct CoFlatMap<F1, F2>(F1, F2);
 

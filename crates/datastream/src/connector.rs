@@ -1,15 +1,15 @@
-//! Sources and sinks of one's own.
+//! Custom sources and sinks.
 //!
 //! # A source
-//! A [`Source`] is an enumerator and readers. The [`SplitEnumerator`], one per job, knows the parts of the input, the
-//! [`Split`]s, and hands one out whenever a reader asks. It does nothing but that; what takes time (listing files, asking a
-//! server) happens when it is made. A [`SourceReader`], one per subtask, reads its splits on the subtask's thread, a batch at a
-//! time. It never waits: when there is nothing to read, [`Poll::WaitUntil`] says when to ask again, and
-//! [`OperatorContext::waker`] lets another thread say so earlier.
+//! A [`Source`] consists of an enumerator and readers. The [`SplitEnumerator`], one per job, assigns a
+//! [`Split`] whenever a reader requests one. It does no I/O: slow work, such as listing files, happens when
+//! it is created. A [`SourceReader`], one per subtask, reads its splits in batches on the subtask's thread.
+//! It never blocks: without data it returns [`Poll::WaitUntil`], and another thread can wake it earlier
+//! through [`OperatorContext::waker`].
 //!
-//! Exactly once follows from two things: a split in a reader's snapshot says how far it was read, all records given out being
-//! before that; and a split is in the enumerator's snapshot or in one reader's. After a failure the enumerator gets the readers'
-//! splits back and hands them out first.
+//! Exactly-once reading needs two guarantees. A split in a reader's snapshot records a position after all
+//! emitted records. Each split is either in the enumerator's snapshot or in that of exactly one reader. After
+//! a failure the readers' splits return to the enumerator, which assigns them first.
 //!
 //! ```
 //! use streamkeeper_datastream::connector::*;
@@ -98,12 +98,12 @@
 //! ```
 //!
 //! # A sink
-//! A [`Sink`] is a writer per subtask, and for exactly-once output a [`Committer`]: a two-phase commit. The [`SinkWriter`] writes
-//! what nobody sees yet. At a checkpoint it makes that durable and returns [`Committable`]s, which say what is left to be done to
-//! show it; they are part of the checkpoint. Only when the checkpoint is durable are they committed. Committing is repeated
-//! after a failure, so doing it twice must be as doing it once. On a restore [`Committer::recover`] commits what the checkpoint
-//! holds and removes what came after it, before any task runs. A sink that cannot commit returns no committables: it shows rows as
-//! it writes them, some again after a failure.
+//! A [`Sink`] has one writer per subtask and, for exactly-once output, a [`Committer`] for a two-phase
+//! commit. The [`SinkWriter`] writes data that is not yet visible. At a checkpoint it makes the data durable
+//! and returns [`Committable`]s, which describe the pending commit and are stored in the checkpoint. They are
+//! committed once the checkpoint is durable. A commit is repeated after a failure, so it must be idempotent.
+//! On a restore, before any task runs, [`Committer::recover`] commits the checkpoint's committables and
+//! removes later output. A sink without transactions returns no committables, and is at-least-once.
 //!
 //! ```
 //! use std::path::{Path, PathBuf};

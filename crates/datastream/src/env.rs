@@ -1,4 +1,4 @@
-//! The execution environment: where a job begins, and where it is started.
+//! The execution environment, which defines and starts jobs.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
@@ -35,7 +35,7 @@ use crate::watermark::{TimestampAssigner, WatermarkGenerator, WatermarkStrategy}
 /// A sink that is added to the graph when its settings are known.
 type PendingSink = Box<dyn FnOnce(&Topology)>;
 
-/// The job in the making.
+/// The job graph under construction.
 pub(crate) struct Topology {
     pub(crate) graph: RefCell<JobGraph>,
     pending: RefCell<Vec<PendingSink>>,
@@ -114,7 +114,7 @@ impl Topology {
     }
 }
 
-/// Where a job begins: it makes streams of sources, and runs what was made of them.
+/// The entry point of a job: creates streams from sources, and executes the resulting dataflow.
 ///
 /// ```
 /// use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -150,12 +150,12 @@ impl Default for StreamExecutionEnvironment {
 }
 
 impl StreamExecutionEnvironment {
-    /// An environment with the default configuration.
+    /// Creates an environment with the default configuration.
     pub fn new() -> Self {
         Self::with_config(Config::default())
     }
 
-    /// An environment with this configuration.
+    /// Creates an environment with the given configuration.
     pub fn with_config(config: Config) -> Self {
         let topology = Topology::new(config.max_parallelism(), config.parallelism());
         Self {
@@ -170,11 +170,12 @@ impl StreamExecutionEnvironment {
         }
     }
 
-    /// Configures it by `streamkeeper.yaml` (or the file that `$STREAMKEEPER_CONF` names), then by a program's arguments:
-    /// `--parallelism N`, `--set KEY=VALUE`, `--from-checkpoint PATH`, `--allow-non-restored-state`. Gives those that it does not know: the program's own.
+    /// Applies `streamkeeper.yaml` (or the file in `$STREAMKEEPER_CONF`), and then the command-line arguments
+    /// `--parallelism N`, `--set KEY=VALUE`, `--from-checkpoint PATH` and `--allow-non-restored-state`.
+    /// Returns the remaining arguments.
     ///
     /// # Errors
-    /// When the file cannot be read, or a value is not valid for its key.
+    /// Fails if the file cannot be read, or a value is invalid for its key.
     pub fn configure(&self, arguments: impl IntoIterator<Item = String>) -> Result<Vec<String>, Error> {
         let env = self;
         if let Some(path) = file::path() {
@@ -209,11 +210,11 @@ impl StreamExecutionEnvironment {
         Ok(rest)
     }
 
-    /// The arguments that [`Self::configure`] takes, for messages.
+    /// The usage line for the arguments that [`Self::configure`] accepts.
     pub const USAGE: &str =
         "[--parallelism N] [--set KEY=VALUE]... [--from-checkpoint PATH] [--allow-non-restored-state]";
 
-    /// Has jobs executed by another than the threads of this process.
+    /// Passes jobs to `executor` instead of running them in this process.
     pub fn set_executor(&self, executor: impl PipelineExecutor + 'static) -> &Self {
         *self.executor.borrow_mut() = Some(Box::new(executor));
         self
@@ -222,7 +223,7 @@ impl StreamExecutionEnvironment {
     /// Sets a key of Flink's configuration, such as `execution.checkpointing.interval`.
     ///
     /// # Errors
-    /// When the value is not valid for the key.
+    /// Fails if the value is invalid for the key.
     pub fn set(&self, key: &str, value: &str) -> Result<(), Error> {
         let mut config = self.config.borrow_mut();
         if let Some(warning) = config.set(key, value).map_err(Error::Configuration)? {
@@ -239,39 +240,40 @@ impl StreamExecutionEnvironment {
         Ok(())
     }
 
-    /// The parallelism of operators that are made from now on, unless they are given one.
+    /// Sets the default parallelism of operators that are added after this call.
     pub fn set_parallelism(&self, parallelism: usize) -> &Self {
         self.topology.parallelism.set(parallelism.max(1));
         self
     }
 
-    /// Takes a checkpoint every so often.
+    /// Enables periodic checkpoints at the given interval.
     ///
     /// # Errors
-    /// When the interval is not a valid one.
+    /// Fails if the interval is invalid.
     pub fn enable_checkpointing(&self, interval: std::time::Duration) -> Result<(), Error> {
         self.set("execution.checkpointing.interval", &format!("{} ms", interval.as_millis()))
     }
 
-    /// Starts from this checkpoint (a `chk-<n>` directory, or the directory of checkpoints).
+    /// Restores the job from a savepoint or checkpoint: a `chk-<n>` directory, or the checkpoint directory
+    /// that contains it.
     pub fn restore_from(&self, checkpoint: impl Into<PathBuf>) {
         *self.from_checkpoint.borrow_mut() = Some(checkpoint.into());
     }
 
-    /// The job's functions ask for these configuration documents: see
+    /// Declares the live configuration documents that the job's functions read with
     /// [`ProcessContext::config`](crate::ProcessContext::config).
     pub fn config_documents<D: Into<String>>(&self, names: impl IntoIterator<Item = D>) -> &Self {
         self.documents.borrow_mut().extend(names.into_iter().map(Into::into));
         self
     }
 
-    /// Where the configuration documents are, of this job and of those that follow.
+    /// Sets the source of live configuration documents, for this job and later ones.
     pub fn set_config_source(&self, source: impl ConfigSource + 'static) -> &Self {
         *self.config_source.borrow_mut() = Some(Box::new(source));
         self
     }
 
-    /// A stream of what a source reads, one subtask per `parallelism.default`.
+    /// Creates a stream from a source, with the default parallelism.
     pub fn from_source<T: Data>(
         &self,
         source: impl Source<Records<T>> + 'static,
@@ -279,8 +281,7 @@ impl StreamExecutionEnvironment {
         self.source("Source", Arc::new(source), self.topology.parallelism())
     }
 
-    /// A stream of what a source reads, with event times and watermarks by `strategy`, under this name: Flink's
-    /// `fromSource`.
+    /// Creates a stream from a source, with a watermark strategy and a name, like Flink's `fromSource`.
     pub fn from_source_with<T, G, A>(
         &self,
         source: impl Source<Records<T>> + 'static,
@@ -295,7 +296,7 @@ impl StreamExecutionEnvironment {
         self.from_source(source).name(name).assign_timestamps_and_watermarks(strategy)
     }
 
-    /// A bounded stream of these records, in order.
+    /// Creates a bounded stream of the given records, in order.
     pub fn from_collection<T: Data + Sync>(
         &self,
         records: impl IntoIterator<Item = T>,
@@ -304,16 +305,19 @@ impl StreamExecutionEnvironment {
         self.source("Collection Source", Arc::new(source), Parallelism::own(1))
     }
 
-    /// The numbers from `from` to `to`, which is not among them: a range for each subtask.
+    /// Creates a stream of the numbers in `from..to`. Unlike in Flink, `to` is exclusive. Each subtask reads
+    /// one range.
     pub fn from_sequence(&self, from: u64, to: u64) -> DataStream<u64, FromSource<u64>> {
         let source = NumberSequenceSource { from, to };
         self.source("Sequence Source", Arc::new(source), self.topology.parallelism())
     }
 
-    /// A stream of what an iterator gives, which may take its time and need not end. One subtask reads it, through a thread of its own.
+    /// Creates a stream from an iterator, which may block and may be unbounded. One subtask reads it, through
+    /// a dedicated thread.
     ///
-    /// After a restart the job goes on where its checkpoint is, also in another process: the iterator begins anew there, and what was read is
-    /// skipped. So it has to give the same records each time. One that does not is a [channel](Self::from_channel).
+    /// After a restart the job resumes at its checkpoint. In a new process it iterates from the start and
+    /// skips the records already read, so the iterator must be deterministic. Otherwise use
+    /// [`Self::from_channel`].
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -331,11 +335,13 @@ impl StreamExecutionEnvironment {
         self.feed("Iterator Source", Feed::new(move || records.next(), true))
     }
 
-    /// A stream of what comes by a channel, until that is closed. Anything will do that can be iterated over, and waits for the next.
+    /// Creates a stream from a channel's receiver, or any other blocking iterator. The stream ends when the
+    /// channel is closed.
     ///
-    /// A restart loses nothing: records are retained in memory until a checkpoint completes. The source triggers one after 131,072 records, and
-    /// pauses at 262,144. [`JobHandle::stop`] first processes the records that were sent before it. A crash of the process loses the channel, so
-    /// the job runs in this process, not in a cluster.
+    /// A restart loses nothing: records are retained in memory until a checkpoint completes. The source
+    /// triggers one after 131,072 records, and pauses at 262,144. [`JobHandle::stop`] first processes the
+    /// records that were sent before it. A crash of the process loses the channel, so the job runs in this
+    /// process, not in a cluster.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -358,7 +364,8 @@ impl StreamExecutionEnvironment {
         self.feed("Channel Source", Feed::new(move || records.next(), false))
     }
 
-    /// As [`Self::from_channel`], for an asynchronous stream: what the `futures` crate calls one. It runs on tokio.
+    /// Creates a stream from an asynchronous `futures` stream, which is polled on tokio. It has the
+    /// guarantees and limits of [`Self::from_channel`].
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -399,10 +406,10 @@ impl StreamExecutionEnvironment {
         DataStream::new(self.topology.clone(), FromSource { node: Arc::new(node), parallelism })
     }
 
-    /// Starts the job, and waits for its end. The environment is empty then.
+    /// Runs the job and waits until it ends. Afterwards the environment is empty, and can define another job.
     ///
     /// # Errors
-    /// When the job is invalid, cannot be started, or fails.
+    /// Fails if the job is invalid, cannot start, or fails.
     pub fn execute(&self, name: &str) -> Result<JobStatus, Error> {
         if let Some(executor) = &*self.executor.borrow() {
             return executor.execute(self.plan(name)?);
@@ -411,10 +418,11 @@ impl StreamExecutionEnvironment {
         job.wait().map_err(|source| Error::Job { name: name.to_owned(), source })
     }
 
-    /// Starts the job. The environment is empty then. A job that starts from a checkpoint has restored its state when this returns.
+    /// Starts the job and returns its handle. Afterwards the environment is empty. A job that starts from a
+    /// checkpoint has restored its state when this returns.
     ///
     /// # Errors
-    /// When the job is invalid or cannot be started, or the state in the checkpoint is incompatible with it.
+    /// Fails if the job is invalid or cannot start, or the checkpoint's state is incompatible with it.
     pub fn execute_async(&self, name: &str) -> Result<JobHandle, Error> {
         if self.executor.borrow().is_some() {
             return Err(Error::InvalidJob(

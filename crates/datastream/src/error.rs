@@ -1,4 +1,4 @@
-//! What can go wrong in user code, and on the way to a running job.
+//! Error types for user functions and for job execution.
 
 use streamkeeper_dataflow::OperatorError;
 
@@ -50,21 +50,21 @@ pub(crate) fn operator_error(error: Box<dyn std::error::Error + Send + Sync>) ->
 /// ```
 #[derive(thiserror::Error)]
 pub enum Error {
-    /// An argument of the program, or a key of the configuration.
+    /// A command-line argument or a configuration value is invalid.
     #[error("{0}")]
     Configuration(String),
-    /// The job has no operators, or asks for something impossible.
+    /// The job has no operators, or is defined in an unsupported way.
     #[error("{0}")]
     InvalidJob(String),
-    /// An operator failed in a harness.
+    /// An operator failed in a test harness.
     #[error(transparent)]
     Operator(#[from] OperatorError),
-    /// It was started, or could not be.
+    /// The job failed at startup or while running.
     #[error("job {name}: {source}")]
     Job {
         /// The job's name.
         name: String,
-        /// What the runtime said.
+        /// The runtime's error.
         source: streamkeeper_dataflow::Error,
     },
 }

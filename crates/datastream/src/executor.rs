@@ -1,4 +1,4 @@
-//! Where jobs are executed, if not by the threads of this process.
+//! Executors, which run a job somewhere other than in this process.
 
 use std::collections::BTreeSet;
 
@@ -8,24 +8,24 @@ use streamkeeper_dataflow::job::JobStatus;
 
 use crate::error::Error;
 
-/// A job, as a program has described it.
+/// A complete job definition, ready for a [`PipelineExecutor`].
 pub struct StreamGraph {
-    /// `pipeline.name`, or the name that the program gives it.
+    /// The job name: `pipeline.name`, or else the name passed to `execute`.
     pub name: String,
-    /// Its tasks.
+    /// The job's tasks and their connections.
     pub graph: JobGraph,
     /// The environment's configuration.
     pub config: Config,
-    /// The configuration documents that its functions ask for.
+    /// The names of the live configuration documents that the job reads.
     pub documents: BTreeSet<String>,
 }
 
-/// Executes jobs: an environment that has one hands it what `execute` is called for.
+/// Runs jobs on behalf of an environment, for example on a cluster.
 pub trait PipelineExecutor {
-    /// Executes a job; returns when that has come to an end, as far as this process has to do with it.
+    /// Runs a job, and returns when this process has finished its part.
     ///
     /// # Errors
-    /// Why the job, or the process, cannot be started.
+    /// Fails if the job or the process cannot start.
     fn execute(&self, job: StreamGraph) -> Result<JobStatus, Error>;
 }
 

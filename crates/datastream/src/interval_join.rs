@@ -1,6 +1,6 @@
 //! Interval join: pairs of records with the same key whose event times are close.
 //!
-//! Invariant: a record is kept until the watermark says that no partner can come, and no longer.
+//! Invariant: a record is buffered until the watermark shows that no match can arrive, and no longer.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ use crate::state::ValueState;
 use crate::stream::DataStream;
 
 impl<L: Data, S1: KeySelector<L>> KeyedStream<L, S1> {
-    /// Pairs each record with those of `other` that have its key and an event time close to its own. See [`IntervalJoin`].
+    /// Starts an interval join, which pairs each record with the records of `other` that have the same key
+    /// and a nearby event time. Set the interval with [`IntervalJoin::between`].
     pub fn interval_join<R, S2>(self, other: KeyedStream<R, S2>) -> IntervalJoin<L, R, S1, S2>
     where
         R: Data,
@@ -31,13 +32,13 @@ impl<L: Data, S1: KeySelector<L>> KeyedStream<L, S1> {
     }
 }
 
-/// Two keyed streams that are about to be joined.
+/// An interval join that still needs its time bounds.
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct IntervalJoin<L: Data, R: Data, S1, S2>(KeyedConnectedStreams<L, R, S1, S2>);
 
 impl<L: Data, R: Data, S1, S2> IntervalJoin<L, R, S1, S2> {
-    /// Left and right belong together when `left + lower_ms <= right <= left + upper_ms`, in event time. Both bounds may be
-    /// negative.
+    /// Joins records for which `left + lower_ms <= right <= left + upper_ms` in event time. Both bounds may
+    /// be negative.
     ///
     /// ```
     /// # use streamkeeper_datastream::{
@@ -72,10 +73,10 @@ impl<L: Data, R: Data, S1, S2> IntervalJoin<L, R, S1, S2> {
     }
 }
 
-/// Two keyed streams, and which of their records belong together.
+/// An interval join with time bounds, which still needs its join function.
 ///
-/// What comes behind the watermark is late: it is dropped, or goes to a side output of the operator, which
-/// [`DataStream::side_output`] gives.
+/// A record that is behind the watermark is late. It is dropped, or sent to a side output
+/// ([`DataStream::side_output`]).
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct IntervalJoined<L: Data, R: Data, S1, S2> {
     streams: KeyedConnectedStreams<L, R, S1, S2>,
@@ -85,13 +86,13 @@ pub struct IntervalJoined<L: Data, R: Data, S1, S2> {
 }
 
 impl<L: Data, R: Data, S1, S2> IntervalJoined<L, R, S1, S2> {
-    /// A right record at the lower bound does not belong to the left one.
+    /// Makes the lower bound exclusive.
     pub fn lower_bound_exclusive(mut self) -> Self {
         self.lower_ms = self.lower_ms.saturating_add(1);
         self
     }
 
-    /// A right record at the upper bound does not belong to the left one.
+    /// Makes the upper bound exclusive.
     pub fn upper_bound_exclusive(mut self) -> Self {
         self.upper_ms = self.upper_ms.saturating_sub(1);
         self
@@ -118,7 +119,7 @@ where
     S1::Key: Sync,
     S2: KeySelector<R, Key = S1::Key>,
 {
-    /// Makes a record of each pair. Its event time is the later one of the pair.
+    /// Maps each joined pair to a record, with the later of the two timestamps.
     #[expect(clippy::type_complexity, reason = "it is not written down by hand")]
     pub fn apply<O, F>(self, function: F) -> DataStream<O, KeyedTwo<L, R, Join<Apply<F>, L, R>, S1, S2>>
     where
@@ -128,7 +129,7 @@ where
         self.process(Apply(function))
     }
 
-    /// Applies a function to each pair. The event time of what it emits is the later one of the pair.
+    /// Applies a [`ProcessJoinFunction`] to each joined pair. Its output has the later of the two timestamps.
     #[expect(clippy::type_complexity, reason = "it is not written down by hand")]
     pub fn process<F>(self, function: F) -> DataStream<F::Out, KeyedTwo<L, R, Join<F, L, R>, S1, S2>>
     where
@@ -145,7 +146,7 @@ where
     }
 }
 
-/// A function of a pair.
+/// Processes the pairs of an interval join.
 ///
 /// ```
 /// use streamkeeper_datastream::{
@@ -196,22 +197,22 @@ where
 /// # Ok::<(), streamkeeper_datastream::Error>(())
 /// ```
 pub trait ProcessJoinFunction<L, R>: Clone + Send + Sync + 'static {
-    /// What it emits.
+    /// The type of the output records.
     type Out: Data;
 
     /// Called once in each subtask, before the first pair.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn open(&mut self, info: &TaskInfo) -> Result {
         let _ = info;
         Ok(())
     }
 
-    /// Handles a pair.
+    /// Processes a pair.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element(
         &mut self,
         left: &L,
@@ -221,7 +222,7 @@ pub trait ProcessJoinFunction<L, R>: Clone + Send + Sync + 'static {
     ) -> Result;
 }
 
-/// What a [`ProcessJoinFunction`] may ask while it handles a pair.
+/// The context of a [`ProcessJoinFunction`] while it processes a pair.
 pub struct JoinContext<'a> {
     left: Timestamp,
     right: Timestamp,
@@ -230,25 +231,26 @@ pub struct JoinContext<'a> {
 }
 
 impl JoinContext<'_> {
-    /// Event time of the left record, in milliseconds.
+    /// Returns the event time of the left record, in milliseconds.
     pub fn left_timestamp(&self) -> Timestamp {
         self.left
     }
 
-    /// Event time of the right record, in milliseconds.
+    /// Returns the event time of the right record, in milliseconds.
     pub fn right_timestamp(&self) -> Timestamp {
         self.right
     }
 
-    /// Event time of the pair: the later one.
+    /// Returns the event time of the pair, which is the later of the two.
     pub fn timestamp(&self) -> Timestamp {
         self.left.max(self.right)
     }
 
-    /// As [`ProcessContext::config`](crate::ProcessContext::config).
+    /// Returns the current revision of a live configuration document, like
+    /// [`ProcessContext::config`](crate::ProcessContext::config).
     ///
     /// # Errors
-    /// As for [`ProcessContext::config`](crate::ProcessContext::config).
+    /// Fails if the document cannot be deserialized as a `T`.
     pub fn config<T: DeserializeOwned + 'static>(
         &mut self,
         document: &str,
@@ -263,7 +265,7 @@ impl JoinContext<'_> {
     }
 }
 
-/// The function that makes one record of a pair.
+/// Adapts a closure to a [`ProcessJoinFunction`].
 #[derive(Clone)]
 pub struct Apply<F>(F);
 
@@ -287,7 +289,7 @@ where
     }
 }
 
-/// An interval join, as a function of both streams.
+/// The interval join, implemented as a keyed two-input process function.
 #[derive(Clone)]
 pub struct Join<F, L: Data, R: Data> {
     function: F,
@@ -296,7 +298,7 @@ pub struct Join<F, L: Data, R: Data> {
     late: (Option<OutputTag<L>>, Option<OutputTag<R>>),
 }
 
-/// The records of one side that can still find a partner, by event time.
+/// The records of one side that can still be matched, by event time.
 type Buffer<T> = BTreeMap<Timestamp, Vec<T>>;
 
 /// The event time of a record, unless it is late; late ones go to the side output.

@@ -1,7 +1,7 @@
-//! Keys: what makes records belong together.
+//! Keys, key selectors and the stable key hash.
 //!
-//! Invariant: the hash of a key is that of the same value in SQL (`dataflow::key_group` gives the canonical bytes), so both ways
-//! to write a job send a key to the same subtask.
+//! Invariant: a key has the same hash as the same value in SQL (`dataflow::key_group` defines the canonical
+//! bytes), so both APIs send it to the same subtask.
 
 use std::borrow::Borrow;
 use std::hash::Hash;
@@ -14,7 +14,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use crate::Data;
 use crate::state::{Found, Keys};
 
-/// A value whose key group never changes.
+/// A type with a hash that is stable across processes and releases. The hash decides the key group. Structs
+/// and enums can use `#[derive(KeyHash)]`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a key",
     label = "not a key",
@@ -22,11 +23,11 @@ use crate::state::{Found, Keys};
     note = "a key that is a part of the record, such as a `&str`, is borrowed by `key_by_ref`"
 )]
 pub trait KeyHash: Eq + Ord + Hash {
-    /// The stable hash: see `dataflow::key_group`.
+    /// Returns the stable hash, as defined in `dataflow::key_group`.
     fn key_hash(&self) -> u64;
 }
 
-/// A key as it is kept in state.
+/// A type that can be the key of a stream: it has a stable hash, and can be stored in state.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a key",
     label = "not a key",
@@ -140,18 +141,18 @@ tuples!(A B C D);
 tuples!(A B C D E);
 tuples!(A B C D E F);
 
-/// Gives a record its key.
+/// Extracts the key from a record.
 pub trait KeySelector<T>: Clone + Send + Sync + 'static {
-    /// The key, as it is kept in state.
+    /// The owned key, as stored in state.
     type Key: Key + Borrow<Self::Borrowed>;
-    /// The key, as it is looked up.
+    /// The borrowed key, as used for lookups.
     type Borrowed: ?Sized + KeyHash + ToOwned<Owned = Self::Key>;
 
     /// Calls `with` with the key of `value`.
     fn with<R>(&self, value: &T, with: impl FnOnce(&Self::Borrowed) -> R) -> R;
 }
 
-/// A function that returns the key.
+/// A key selector whose closure returns an owned key.
 #[derive(Clone)]
 pub struct KeyFn<F>(pub(crate) F);
 
@@ -168,7 +169,7 @@ where
     }
 }
 
-/// A function that returns a reference to the key in the record.
+/// A key selector whose closure returns a reference into the record.
 pub struct KeyRef<F, Q: ?Sized>(pub(crate) F, pub(crate) std::marker::PhantomData<fn() -> Box<Q>>);
 
 impl<F: Clone, Q: ?Sized> Clone for KeyRef<F, Q> {
@@ -192,18 +193,18 @@ where
     }
 }
 
-/// Finds the key of a record among those of a state backend.
+/// Looks up a record's key in a state backend.
 pub trait CurrentKey<T>: Clone + Send + Sync + 'static {
-    /// The key, as it is kept in state.
+    /// The owned key, as stored in state.
     type Key: Key;
 
-    /// Finds the key of `value`, which is added if it is not there.
+    /// Looks up the key of `value`, and inserts it if it is missing.
     ///
     /// # Errors
-    /// When the subtask does not own the key group.
+    /// Fails if the subtask does not own the key group.
     fn find(&self, value: &T, keys: &mut Keys<Self::Key>) -> OperatorResult<Found>;
 
-    /// The hash of the key of `value`, and whether it is there.
+    /// Returns the hash of the key of `value`, and whether the key is in memory.
     fn locate(&self, value: &T, keys: &Keys<Self::Key>) -> (u64, bool);
 }
 
@@ -224,7 +225,7 @@ where
     }
 }
 
-/// The selectors of two inputs with the same keys.
+/// The key selectors of two inputs with the same key type.
 #[derive(Clone)]
 pub struct BothKeys<S1, S2>(pub(crate) S1, pub(crate) S2);
 

@@ -1,4 +1,4 @@
-//! Keyed streams: records with the same key meet in one subtask, and share state.
+//! Keyed streams, and their rolling aggregations.
 
 use std::marker::PhantomData;
 use std::rc::Rc;
@@ -19,7 +19,8 @@ use crate::process::{KeyedProcess, KeyedProcessFunction};
 use crate::state::Values;
 use crate::stream::DataStream;
 
-/// A stream whose records have keys.
+/// A stream that is partitioned by key. Its operators can use keyed state and timers. Created by
+/// [`DataStream::key_by`].
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct KeyedStream<T: Data, S: KeySelector<T>> {
     pub(crate) topology: Rc<Topology>,
@@ -33,7 +34,7 @@ impl<T: Data, S: KeySelector<T>> Clone for KeyedStream<T, S> {
     }
 }
 
-/// A keyed operator at the beginning of its task.
+/// The pipeline of a task that starts with a keyed operator.
 pub type Keyed<T, G> = Then<FromPorts<T>, G>;
 
 impl<T: Data, S: KeySelector<T>> KeyedStream<T, S>
@@ -45,7 +46,7 @@ where
         DataStream::new(self.topology, self.from).then(kind, stage)
     }
 
-    /// Combines each record with what came before it for its key, and emits the result: Flink's rolling reduce.
+    /// A rolling reduce: combines each record with the previous result for its key, and emits the new result.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -66,7 +67,8 @@ where
         self.then("Keyed Reduce", Rolling { fold: Reduce(function), selector })
     }
 
-    /// Adds each record to its key's accumulator, and emits key and result.
+    /// A rolling aggregation: adds each record to its key's accumulator, and emits the key and the new
+    /// result.
     #[expect(clippy::type_complexity, reason = "it is not written down by hand")]
     pub fn aggregate<A>(self, function: A) -> DataStream<(S::Key, A::Out), Keyed<T, Rolling<Aggregate<A>, S>>>
     where
@@ -76,7 +78,7 @@ where
         self.then("Keyed Aggregation", Rolling { fold: Aggregate(function), selector })
     }
 
-    /// Applies a function with state and timers.
+    /// Applies a [`KeyedProcessFunction`], which can use keyed state and timers.
     pub fn process<F>(self, function: F) -> DataStream<F::Out, Keyed<T, KeyedProcess<F, S>>>
     where
         F: KeyedProcessFunction<S::Key, T>,
@@ -86,17 +88,17 @@ where
     }
 }
 
-/// How one record changes its key's value.
+/// The per-record update of a rolling aggregation.
 pub trait Fold<K, T>: Clone + Send + Sync + 'static {
-    /// What is kept per key.
+    /// The value stored for each key.
     type Value: Data;
-    /// What is emitted after each record.
+    /// The type emitted after each record.
     type Out: Data;
 
-    /// The value of a key without records.
+    /// Returns the initial value of a key.
     fn empty(&self) -> Self::Value;
 
-    /// Adds `record` to the value, and returns what is emitted.
+    /// Adds `record` to the value, and returns the output.
     fn fold(&mut self, key: &K, value: &mut Self::Value, record: T) -> Self::Out;
 }
 
@@ -152,7 +154,7 @@ pub struct Rolling<G, S> {
     selector: S,
 }
 
-/// A rolling fold at work.
+/// The operator instance of a rolling fold.
 pub struct RollingLogic<T, G: Fold<S::Key, T>, S: KeySelector<T>> {
     fold: G,
     selector: S,

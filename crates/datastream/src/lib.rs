@@ -1,7 +1,7 @@
 //! The typed DataStream API: jobs written in Rust, with Flink's names.
 //!
-//! A job is written against a [`StreamExecutionEnvironment`]: it makes [`DataStream`]s of sources, streams are transformed into
-//! others, end in sinks, and `execute` runs it all.
+//! A [`StreamExecutionEnvironment`] creates [`DataStream`]s from sources. A job transforms these streams,
+//! ends them in sinks, and runs with `execute`.
 //!
 //! ```
 //! use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -21,35 +21,36 @@
 //!
 //! # What happens to a job
 //!
-//! Calls on streams only describe. Operators that follow one another are one **task**; the compiler makes one function of
-//! them ([`chain`]). A task ends where records are dealt out anew: at a key ([`DataStream::key_by`]), at another way to deal them out
-//! ([`DataStream::rebalance`] and the like), at another parallelism, or where several operators read the same stream
-//! ([`DataStream::shared`]). `execute` starts each task in as many **subtasks** as its parallelism says, a thread each, and records
-//! move between them in batches through bounded channels: a slow consumer slows down its producers, nothing grows.
+//! Methods on streams only build the job graph. Consecutive operators are chained into one **task**, which is
+//! compiled as one function ([`chain`]). A task ends at a repartitioning ([`DataStream::key_by`],
+//! [`DataStream::rebalance`] and similar), at a change of parallelism, or where several operators read one
+//! stream ([`DataStream::shared`]). `execute` runs each task as parallel **subtasks**, one thread each.
+//! Batches of records move between them through bounded channels, so a slow consumer causes backpressure.
 //!
-//! **Keys** decide which subtask a record goes to, so that all records of a key meet in one. What a function remembers for a key is
-//! [`state`]; a function sees the state of the key at hand and of no other. **Time** is that of the records: a
-//! [`WatermarkStrategy`] says how far event time has come, and windows and timers go by that. A watermark never overtakes
-//! records, so results do not depend on how fast the job runs.
+//! **Keys** route all records with the same key to one subtask, where a function sees only the current key's
+//! [`state`]. **Event time** comes from the records: a [`WatermarkStrategy`] tracks its progress, which fires
+//! windows and timers. A watermark never overtakes records, so results do not depend on the job's speed.
 //!
-//! **Checkpoints** are taken while the job runs: barriers flow with the records, and each subtask captures its state as a barrier
-//! passes. When something fails, the tasks that are connected with it start anew from the latest checkpoint, and sources read again from the
-//! positions in it: each record counts once in all state. Sinks with a committer show each output once as well
-//! ([`connector`]). With a directory for checkpoints a job goes on in another process, at any parallelism
-//! ([`StreamExecutionEnvironment::restore_from`]); operators find their state by their uid.
+//! **Checkpoints** are taken while the job runs: barriers flow with the records, and each subtask snapshots
+//! its state when a barrier passes. After a failure, the affected region restarts from the latest checkpoint
+//! and its sources rewind, so state is exactly-once. Sinks with a committer make the output exactly-once too
+//! ([`connector`]). With a checkpoint directory, a job can resume in another process at any parallelism
+//! ([`StreamExecutionEnvironment::restore_from`]). State is matched to operators by uid.
 //!
-//! An error of user code, or a panic, fails the task, never the process; it names operator, subtask and attempt.
+//! An error or a panic in user code fails the task, never the process. The message names the operator,
+//! subtask and attempt.
 //!
 //! # Where to find what
 //!
-//! - [`StreamExecutionEnvironment`]: sources and execution; [`DataStream`]: transformations and sinks; [`KeyedStream`]: what needs a key
-//! - [`process`]: functions with timers, side outputs and state; [`state`]: what they keep
-//! - [`ConnectedStreams`]: two streams for one operator; [`broadcast`]: rules that change while a job runs
-//! - [`interval_join`]: pairs of records that are close in time
-//! - [`async_io`]: calls to the outside, many at a time
-//! - [`WatermarkStrategy`]: event time; [`OperatorHarness`]: operators in tests; [`connector`]: sources and sinks of one's own
-//! - [`window`]: windows, their triggers and evictors, joins of windows
-//! - [`chain`]: how operators become one call tree
+//! - [`StreamExecutionEnvironment`]: sources and execution
+//! - [`DataStream`] and [`KeyedStream`]: transformations and sinks
+//! - [`process`] and [`state`]: functions with state, timers and side outputs
+//! - [`ConnectedStreams`], [`broadcast`] and [`interval_join`]: operators with two inputs
+//! - [`WatermarkStrategy`] and [`window`]: event time, windows, triggers, evictors and window joins
+//! - [`async_io`]: concurrent requests to external systems
+//! - [`connector`]: custom sources and sinks
+//! - [`OperatorHarness`]: unit tests of operators
+//! - [`chain`]: how operators are chained
 mod aggregate;
 mod aggregations;
 pub mod async_io;
@@ -138,8 +139,8 @@ pub use watermark::{
     TimestampAssigner, WatermarkGenerator, WatermarkOutput, WatermarkStrategy,
 };
 
-/// A record: it can be copied, sent to another thread, and written to a checkpoint or another process. Derive `Clone`, and
-/// serde's `Serialize` and `Deserialize`.
+/// A type that can be a stream record or a state value: it can be cloned, sent to another thread, and
+/// serialized. Derive `Clone`, and serde's `Serialize` and `Deserialize`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a record of a stream",
     label = "not a record",

@@ -1,4 +1,5 @@
-//! Metrics of one's own, in any function: beside those of its task in the REST API, at `/metrics` for Prometheus, and on the web page.
+//! User-defined metrics, for any function. They appear with the task's metrics in the REST API, in the web
+//! UI, and at `/metrics` for Prometheus.
 //!
 //! ```
 //! use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -16,8 +17,9 @@
 //! # Ok::<(), streamkeeper_datastream::Error>(())
 //! ```
 //!
-//! A metric belongs to the subtask that uses its copy of the function; functions of one task that use the same name count together. What an
-//! [`AsyncFunction`](crate::AsyncFunction) does in its calls runs elsewhere, and is seen by nobody.
+//! A metric is scoped to the subtask that runs the function. Functions of one task that use the same name
+//! share a metric. Updates inside the calls of an [`AsyncFunction`](crate::AsyncFunction) happen on other
+//! threads, and are not reported.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -41,12 +43,12 @@ macro_rules! metric {
         $(#[$doc])*
         pub struct $name {
             name: Arc<str>,
-            /// Found when it is first used. A copy looks for its own: it may be another subtask's.
+            /// Resolved on first use. A clone resolves again, because it may belong to another subtask.
             found: OnceLock<Arc<$inner>>,
         }
 
         impl $name {
-            /// One with this name.
+            /// Creates a metric with the given name.
             pub fn new(name: &str) -> Self {
                 Self { name: name.into(), found: OnceLock::new() }
             }
@@ -79,19 +81,19 @@ metric! {
 }
 
 impl Counter {
-    /// One more.
+    /// Increments the counter by 1.
     #[inline]
     pub fn inc(&self) {
         self.add(1);
     }
 
-    /// So many more.
+    /// Increments the counter by `n`.
     #[inline]
     pub fn add(&self, n: u64) {
         self.here().add(n);
     }
 
-    /// What this subtask has counted.
+    /// Returns this subtask's count.
     pub fn get(&self) -> u64 {
         self.here().get()
     }
@@ -103,13 +105,13 @@ metric! {
 }
 
 impl Gauge {
-    /// Sets it.
+    /// Sets the gauge's value.
     #[inline]
     pub fn set(&self, value: f64) {
         self.here().set(value);
     }
 
-    /// The value last set in this subtask.
+    /// Returns the value last set in this subtask.
     pub fn get(&self) -> f64 {
         self.here().get()
     }
@@ -121,13 +123,13 @@ metric! {
 }
 
 impl Histogram {
-    /// Adds a value.
+    /// Records a value in the histogram.
     #[inline]
     pub fn update(&self, value: f64) {
         self.here().update(value);
     }
 
-    /// The quantile `q` (0 to 1) of the latest values of this subtask; `None`: there are none.
+    /// Returns the quantile `q` (0 to 1) of this subtask's recent values, or `None` if there are none.
     pub fn quantile(&self, q: f64) -> Option<f64> {
         self.here().quantile(q)
     }

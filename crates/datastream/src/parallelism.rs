@@ -1,6 +1,6 @@
-//! How many subtasks a task has, and whether that is its own or the job's.
+//! The parallelism of a task, and whether it is explicit or the job's default.
 //!
-//! Invariant: what is set for one task stays when the job goes on at another parallelism.
+//! Invariant: an explicit parallelism is preserved when the job is rescaled.
 
 use streamkeeper_dataflow::graph::{JobGraph, Scaling, VertexId};
 

@@ -1,4 +1,4 @@
-//! How rows are dealt out when it is not by key.
+//! Partitioners for non-keyed exchanges.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use streamkeeper_dataflow::exchange::Partitioner;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// To the subtask that a function names.
+/// Sends each record to the subtask that a function selects.
 pub(crate) struct PartitionFn<F>(pub(crate) F);
 
 impl<T, F: Fn(&T, usize) -> usize + Send + Sync> Partitioner<Records<T>> for PartitionFn<F> {
@@ -31,7 +31,7 @@ impl<T, F: Fn(&T, usize) -> usize + Send + Sync> Partitioner<Records<T>> for Par
     }
 }
 
-/// To the first subtask.
+/// Sends all records to the first subtask.
 pub(crate) struct Global;
 
 impl<T> Partitioner<Records<T>> for Global {
@@ -42,7 +42,7 @@ impl<T> Partitioner<Records<T>> for Global {
     }
 }
 
-/// To any subtask: the hash of a running number.
+/// Sends each record to a pseudo-random subtask, by the hash of a counter.
 #[derive(Default)]
 pub(crate) struct Shuffle(AtomicU64);
 

@@ -1,7 +1,7 @@
-//! The seam to whoever builds a part of the same job in another way, as SQL does: streams as inputs of its operators, and
-//! its outputs as streams.
+//! The interface for other APIs, such as SQL, that add operators to the same job graph: converts streams to
+//! graph ports and back.
 //!
-//! Invariant: a stream's ports are of the graph of the environment that it was made in.
+//! Invariant: a stream's ports belong to the graph of the environment that created it.
 
 use std::rc::Rc;
 
@@ -14,21 +14,22 @@ use crate::chain::Pipeline;
 use crate::parallelism::Parallelism;
 use crate::{Data, DataStream, Error, StreamExecutionEnvironment};
 
-/// What an operator connects to that takes a stream's records.
+/// The graph inputs through which an operator reads a stream.
 pub struct StreamInputs<T> {
-    /// The inputs, all of index 0.
+    /// The inputs, all with input index 0.
     pub inputs: Vec<Input<Records<T>>>,
-    /// How many subtasks the operator has to have.
+    /// The parallelism that the reading operator must have.
     pub parallelism: usize,
-    /// Uids of the operators that the records come from, joined by `,`.
+    /// The uids of the upstream operators, joined by `,`.
     pub uid: String,
 }
 
 impl StreamExecutionEnvironment {
-    /// Completes the task that produces the stream, for an operator that is added by [`Self::with_graph`].
+    /// Ends the task that produces the stream, and returns the inputs for an operator that is added with
+    /// [`Self::with_graph`].
     ///
     /// # Errors
-    /// When the stream is of another environment.
+    /// Fails if the stream belongs to another environment.
     pub fn inputs_of<T: Data, P: Pipeline<Out = T>>(
         &self,
         stream: DataStream<T, P>,
@@ -42,12 +43,12 @@ impl StreamExecutionEnvironment {
         Ok(StreamInputs { inputs: ports.inputs(), parallelism: ports.parallelism.subtasks, uid })
     }
 
-    /// Lets `change` add to the graph of the job.
+    /// Calls `change` with the job graph, to add operators.
     pub fn with_graph<R>(&self, change: impl FnOnce(&mut JobGraph) -> R) -> R {
         change(&mut self.topology.graph.borrow_mut())
     }
 
-    /// The stream of what an operator of this job's graph emits, whose uid is `uid`.
+    /// Creates a stream from an output port of this job's graph. `uid` is that of the emitting operator.
     pub fn from_port<T: Data>(&self, port: Port<Records<T>>, uid: impl Into<String>) -> DataStream<T> {
         let parallelism =
             Parallelism::own(self.with_graph(|graph| graph.vertices[port.vertex()].parallelism));
@@ -55,7 +56,7 @@ impl StreamExecutionEnvironment {
         DataStream::new(self.topology.clone(), FromPorts { upstreams, parallelism })
     }
 
-    /// The configuration, with the parallelism that operators have by default.
+    /// Returns the configuration, with the current default parallelism.
     pub fn config(&self) -> Config {
         let mut config = self.config.borrow().clone();
         // A number is a valid parallelism.

@@ -1,4 +1,4 @@
-//! Side outputs of a function, each for records of its own type.
+//! Typed side outputs.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -10,7 +10,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::Data;
 
-/// Names a side output, and the type of its records.
+/// Identifies a side output by name and record type.
 ///
 /// ```
 /// use streamkeeper_datastream::OutputTag;
@@ -24,12 +24,12 @@ pub struct OutputTag<X> {
 }
 
 impl<X: Data> OutputTag<X> {
-    /// A side output with this name, unique within its operator.
+    /// Creates a tag. The name must be unique within the operator.
     pub fn new(id: &str) -> Self {
         Self { id: id.into(), records: PhantomData }
     }
 
-    /// Its name.
+    /// Returns the name.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -41,7 +41,7 @@ impl<X> Clone for OutputTag<X> {
     }
 }
 
-/// What a function has emitted to one side output in the current step.
+/// The records emitted to one side output in the current step.
 struct Buffer<X> {
     /// `None`: nobody reads it.
     output: Option<SideOutput<Records<X>>>,
@@ -81,7 +81,7 @@ impl Sides {
         Self { outputs, buffers: Vec::new() }
     }
 
-    /// Emits a record.
+    /// Emits a record to the side output `tag`.
     pub fn output<X: Data>(&mut self, tag: &OutputTag<X>, value: X, timestamp: Timestamp) {
         let found = self.buffers.iter().position(|(id, _)| *id == tag.id);
         let index = found.unwrap_or_else(|| {

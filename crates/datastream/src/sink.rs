@@ -1,4 +1,4 @@
-//! Sinks of this crate: print, collect, discard. Others implement [`Sink`]: a writer, and for exactly-once output a committer.
+//! The built-in sinks: print, discard, for-each and collect. Custom sinks implement [`Sink`].
 
 use std::fmt::Display;
 use std::io::Write;
@@ -13,7 +13,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use crate::error::{Result, operator_error};
 use crate::metrics;
 
-/// A line per record on standard output.
+/// Prints one line per record to standard output.
 pub(crate) struct Print;
 
 struct PrintWriter {
@@ -44,7 +44,7 @@ impl<T: Display> SinkWriter<Records<T>> for PrintWriter {
     }
 }
 
-/// Nowhere.
+/// Discards all records.
 pub(crate) struct Discard;
 
 impl<T: 'static> Sink<Records<T>> for Discard {
@@ -63,7 +63,7 @@ impl<T> SinkWriter<Records<T>> for Discard {
     }
 }
 
-/// To a function.
+/// Calls a function for each record.
 pub(crate) struct ForEach<F>(pub(crate) F);
 
 impl<T: 'static, F> Sink<Records<T>> for ForEach<F>
@@ -86,8 +86,8 @@ impl<T, F: FnMut(T) -> Result> SinkWriter<Records<T>> for ForEach<F> {
     }
 }
 
-/// The records that a stream has collected in this process: for tests and small results. It shows them as they come, not
-/// when a checkpoint completes; a restart of a task may collect some again.
+/// The records that [`DataStream::collect`](crate::DataStream::collect) has gathered in this process, for
+/// tests and small results. Records appear immediately, not at checkpoints, so a restart may duplicate some.
 pub struct Collected<T>(Arc<Mutex<Vec<T>>>);
 
 impl<T> Clone for Collected<T> {
@@ -103,17 +103,17 @@ impl<T> Default for Collected<T> {
 }
 
 impl<T> Collected<T> {
-    /// Takes what was collected so far.
+    /// Removes and returns the records collected so far.
     pub fn take(&self) -> Vec<T> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Number of records that wait to be taken.
+    /// Returns the number of records that have not been taken.
     pub fn len(&self) -> usize {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// Nothing waits.
+    /// Returns whether there are no records to take.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

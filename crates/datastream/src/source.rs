@@ -1,4 +1,4 @@
-//! Sources of this crate. Others implement [`Source`]: an enumerator that hands out splits, and readers.
+//! The built-in sources: collections and number sequences. Custom sources implement [`Source`].
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
 
-/// Records that a reader gives at once.
+/// The number of records that a reader emits per batch.
 const BATCH: usize = 2048;
 const SPLIT: &str = "collection";
 
@@ -23,7 +23,7 @@ impl<T> CollectionSource<T> {
     }
 }
 
-/// Splits that were not handed out.
+/// An enumerator over the unassigned splits.
 pub(crate) struct Pending(Vec<Split>);
 
 impl SplitEnumerator for Pending {
@@ -113,14 +113,14 @@ impl<T: Data> SourceReader<Records<T>> for CollectionReader<T> {
     }
 }
 
-/// The numbers from one to another, dealt out to the readers in as many ranges.
+/// A sequence of numbers, split into one range per reader.
 pub(crate) struct NumberSequenceSource {
     pub(crate) from: u64,
     /// Exclusive.
     pub(crate) to: u64,
 }
 
-/// What is left of a range.
+/// The unread part of a range.
 #[derive(Debug, Clone, Copy, serde::Serialize, serde::Deserialize)]
 struct NumberRange {
     next: u64,
@@ -160,7 +160,7 @@ impl Source<Records<u64>> for NumberSequenceSource {
     }
 }
 
-/// The ranges of one subtask; the last is being read.
+/// Reads the ranges of one subtask, starting with the last.
 struct NumberReader(Vec<(String, NumberRange)>);
 
 impl SourceReader<Records<u64>> for NumberReader {

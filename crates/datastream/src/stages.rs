@@ -1,4 +1,4 @@
-//! The operators without state: map, filter, flat map, and what else looks at one record at a time.
+//! Stateless operators: map, filter, flat map and inspect.
 
 use std::marker::PhantomData;
 
@@ -10,7 +10,7 @@ use crate::chain::{Logic, Push, Stage};
 use crate::collector::Collector;
 use crate::error::{Result, operator_error};
 
-/// A stage is its own logic, a copy per subtask.
+/// Implements a stage that is its own logic, cloned for each subtask.
 macro_rules! stateless {
     ($name:ident, [$($generics:tt)*], $in:ty, $out:ty, [$($bound:tt)*]) => {
         impl<$($generics)*> Stage<$in> for $name<F, O>
@@ -141,7 +141,7 @@ where
     }
 }
 
-/// A function at work, and what it has collected.
+/// A flat-map function with its collector.
 pub struct Collecting<F, O> {
     function: F,
     collector: Collector<O>,

@@ -1,4 +1,4 @@
-//! Data streams: what a job is written with.
+//! `DataStream` and its transformations and sinks.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -30,9 +30,10 @@ use crate::watermark::{TimestampAssigner, WatermarkGenerator, WatermarkStrategy}
 
 /// A stream of records of type `T`.
 ///
-/// `P` is the task that produces it as far as it is known: each operator adds to it, so that a chain of operators is compiled
-/// as one. It is not written down by hand: a function takes `DataStream<T, impl Pipeline<Out = T>>`. A stream whose task is complete, after
-/// [`DataStream::shared`], is just `DataStream<T>`; it can be cloned, and read by several operators.
+/// `P` is the operator chain that produces the stream. Each operator extends this type, so that the chain is
+/// compiled as one function. To accept any stream, take a `DataStream<T, impl Pipeline<Out = T>>`.
+/// [`DataStream::shared`] ends the chain and returns a plain `DataStream<T>`, which can be cloned and read by
+/// several operators.
 ///
 /// A branch without a sink never runs, so the compiler warns about an unused stream:
 ///
@@ -53,14 +54,14 @@ pub struct DataStream<T: Data, P: Pipeline<Out = T> = FromPorts<T>> {
     pub(crate) pipeline: P,
 }
 
-/// A task that is complete, so that several operators can read what it gives.
+/// The pipeline of a stream that several operators can read. See [`DataStream::shared`].
 #[diagnostic::on_unimplemented(
     message = "this stream can be read by one operator only",
     label = "it is not shared",
     note = "call `shared()` on it first: that stream can be cloned, and has side outputs"
 )]
 pub trait Shared<T> {
-    /// Where its records come from.
+    /// Returns the output ports of the upstream tasks.
     fn ports(&self) -> &FromPorts<T>;
 }
 
@@ -132,7 +133,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.then("Map", Map::new(function))
     }
 
-    /// Transforms each record, or fails.
+    /// Transforms each record with a fallible function. An error fails the task.
     pub fn try_map<O, F>(self, function: F) -> DataStream<O, Then<P, TryMap<F, O>>>
     where
         O: Data,
@@ -141,7 +142,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.then("Map", TryMap::new(function))
     }
 
-    /// Keeps the records for which the function holds.
+    /// Retains the records for which the function returns `true`.
     pub fn filter<F>(self, function: F) -> DataStream<T, Then<P, Filter<F, T>>>
     where
         F: FnMut(&T) -> bool + Clone + Send + Sync + 'static,
@@ -149,7 +150,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.then("Filter", Filter::new(function))
     }
 
-    /// Makes any number of records of each.
+    /// Transforms each record into zero or more records.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -168,7 +169,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.then("Flat Map", FlatMap::new(function))
     }
 
-    /// As [`DataStream::flat_map`], for a function that emits what borrows from its record.
+    /// Transforms each record into zero or more records, which the function emits through a [`Collector`].
+    /// Unlike with [`DataStream::flat_map`], the function can iterate over data borrowed from the record.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -189,7 +191,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.then("Flat Map", FlatMapWith::new(function))
     }
 
-    /// Looks at each record.
+    /// Calls a function with a reference to each record, and forwards the record unchanged.
     pub fn inspect<F>(self, function: F) -> DataStream<T, Then<P, Inspect<F, T>>>
     where
         F: FnMut(&T) + Clone + Send + Sync + 'static,
@@ -197,15 +199,16 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.then("Inspect", Inspect::new(function))
     }
 
-    /// Applies a function that can ask for times and emit to side outputs.
+    /// Applies a process function, which can read timestamps and the watermark, and emit to side outputs.
     pub fn process<F: ProcessFunction<T>>(self, function: F) -> DataStream<F::Out, Then<P, Process<F>>> {
         self.then("Process", Process(function))
     }
 
-    /// Gives each record its event time, and the stream its watermarks.
+    /// Assigns event-time timestamps to the records, and generates watermarks.
     ///
-    /// Directly behind a source it is part of the source: each of its splits has a watermark of its own, and the reader has the
-    /// smallest. Behind an operator it is one more operator; watermarks from before are ignored then.
+    /// Directly after a source, the strategy runs inside the source: each split has its own watermark, and
+    /// the reader emits their minimum. After any other operator, it runs as a separate operator and ignores
+    /// upstream watermarks.
     ///
     /// ```
     /// # use streamkeeper_datastream::{StreamExecutionEnvironment, WatermarkStrategy};
@@ -230,7 +233,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         DataStream::new(self.topology, self.pipeline.watermarked(strategy))
     }
 
-    /// Completes the task that produces the stream. Its records can then be read by any number of operators.
+    /// Ends the operator chain, so that the stream can be cloned, read by several operators, and have side
+    /// outputs.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -254,32 +258,34 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         DataStream::new(topology, ports.dealt(&exchange, parallelism))
     }
 
-    /// Deals records out evenly to the subtasks that follow, in batches.
+    /// Distributes batches of records evenly across the downstream subtasks.
     pub fn rebalance(self) -> DataStream<T> {
         self.exchange(Exchange::Rebalance)
     }
 
-    /// As [`DataStream::rebalance`], each subtask to few others.
+    /// Distributes records like [`DataStream::rebalance`], but each subtask sends only to its own subset of
+    /// the downstream subtasks.
     pub fn rescale(self) -> DataStream<T> {
         self.exchange(Exchange::Rescale)
     }
 
-    /// Sends each record to all subtasks that follow.
+    /// Sends each record to every downstream subtask.
     pub fn broadcast(self) -> DataStream<T> {
         self.exchange(Exchange::Broadcast)
     }
 
-    /// Sends each record to a subtask by chance.
+    /// Sends each record to a random downstream subtask.
     pub fn shuffle(self) -> DataStream<T> {
         self.exchange(Exchange::Custom(Arc::new(Shuffle::default())))
     }
 
-    /// Sends all records to the first subtask.
+    /// Sends all records to the first downstream subtask.
     pub fn global(self) -> DataStream<T> {
         self.exchange(Exchange::Custom(Arc::new(Global)))
     }
 
-    /// Sends each record to the subtask that `partition` names, given the record and the number of subtasks.
+    /// Sends each record to the subtask whose index `partition` returns, given the record and the downstream
+    /// parallelism.
     pub fn partition_custom<F>(self, partition: F) -> DataStream<T>
     where
         F: Fn(&T, usize) -> usize + Send + Sync + 'static,
@@ -288,7 +294,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.exchange(Exchange::Custom(partitioner))
     }
 
-    /// Brings together the records with the same key: they go to the same subtask, and share state.
+    /// Partitions the stream by key. Records with the same key go to the same subtask, and share keyed state.
     pub fn key_by<K, F>(self, key: F) -> KeyedStream<T, KeyFn<F>>
     where
         F: Fn(&T) -> K + Clone + Send + Sync + 'static,
@@ -297,7 +303,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.key_by_selector(KeyFn(key))
     }
 
-    /// As [`DataStream::key_by`], for a key that is a part of the record: nothing is copied to look it up.
+    /// Partitions the stream by a key that is borrowed from the record. Unlike [`DataStream::key_by`], it
+    /// does not copy the key for lookups.
     pub fn key_by_ref<Q, F>(self, key: F) -> KeyedStream<T, KeyRef<F, Q>>
     where
         Q: ?Sized + KeyHash + 'static,
@@ -314,7 +321,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         KeyedStream { topology, from: ports.dealt(&exchange, parallelism), selector }
     }
 
-    /// The records of both streams, in any order.
+    /// Merges two streams of the same type. Their records interleave in an undefined order.
     pub fn union<Q: Pipeline<Out = T>>(self, other: DataStream<T, Q>) -> DataStream<T> {
         let (topology, mut ports) = self.close();
         let (_, other) = other.close();
@@ -325,12 +332,13 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         DataStream::new(topology, ports)
     }
 
-    /// Writes to a sink.
+    /// Writes the stream to a sink.
     pub fn sink_to(self, sink: impl Sink<Records<T>> + 'static) -> DataStreamSink {
         self.add_sink("Sink", Arc::new(sink))
     }
 
-    /// Calls a function for each record. After a restart it is called again for those that no complete checkpoint has.
+    /// Ends the stream in a function that is called for each record. It is at-least-once: a restart repeats
+    /// the records since the last completed checkpoint.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -348,7 +356,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.add_sink("For Each", Arc::new(ForEach(function)))
     }
 
-    /// Writes each record to standard output, after `n> ` (the subtask, from 1) when there are several.
+    /// Prints each record to standard output. With several subtasks, each line starts with `n> `, the
+    /// subtask's number counted from 1.
     pub fn print(self) -> DataStreamSink
     where
         T: Display,
@@ -356,12 +365,12 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.add_sink("Print to Std. Out", Arc::new(Print))
     }
 
-    /// Drops everything: for measurements.
+    /// Ends the stream in a sink that discards all records, for example in a benchmark.
     pub fn discard(self) -> DataStreamSink {
         self.add_sink("Discard", Arc::new(Discard))
     }
 
-    /// Gathers the records in this process. A job of a cluster, whose tasks run in others, cannot do that.
+    /// Collects the records in this process's memory. It is not supported in a cluster.
     pub fn collect(self) -> Collected<T> {
         self.topology.needs_this_process("collect()");
         let collected = Collected::default();
@@ -402,7 +411,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
 }
 
 impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
-    /// The same records for another operator, of a stream that is [`DataStream::shared`].
+    /// Returns another handle to a [shared](DataStream::shared) stream, for another operator.
     #[expect(
         clippy::should_implement_trait,
         reason = "it does; by this one the compiler says what other streams lack"
@@ -414,7 +423,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         Self::new(self.topology.clone(), self.pipeline.clone())
     }
 
-    /// The records that the operator before [`DataStream::shared`] emitted to a side output.
+    /// Returns a side output of the operator that precedes [`DataStream::shared`].
     pub fn side_output<X: Data>(&self, tag: &OutputTag<X>) -> DataStream<X>
     where
         P: Shared<T>,
@@ -432,7 +441,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
 }
 
 impl<T: Data> DataStream<T, FromSource<T>> {
-    /// The source's name.
+    /// Sets the source's display name.
     pub fn name(mut self, name: &str) -> Self {
         if let Some(node) = Arc::get_mut(&mut self.pipeline.node) {
             node.name = name.to_owned();
@@ -440,7 +449,7 @@ impl<T: Data> DataStream<T, FromSource<T>> {
         self
     }
 
-    /// The source's uid: its splits are found by it in a checkpoint.
+    /// Sets the source's uid, which identifies its splits in checkpoints.
     pub fn uid(mut self, uid: &str) -> Self {
         if let Some(node) = Arc::get_mut(&mut self.pipeline.node) {
             node.uid = uid.to_owned();
@@ -448,7 +457,7 @@ impl<T: Data> DataStream<T, FromSource<T>> {
         self
     }
 
-    /// The number of readers.
+    /// Sets the number of the source's parallel readers.
     pub fn set_parallelism(mut self, parallelism: usize) -> Self {
         self.pipeline.parallelism = Parallelism::own(parallelism);
         self
@@ -456,13 +465,14 @@ impl<T: Data> DataStream<T, FromSource<T>> {
 }
 
 impl<P: Pipeline, S: Stage<P::Out>> DataStream<S::Out, Then<P, S>> {
-    /// The operator's name.
+    /// Sets the display name of the last operator.
     pub fn name(mut self, name: &str) -> Self {
         self.pipeline.meta.name = name.to_owned();
         self
     }
 
-    /// The operator's uid: its state is found by it in a checkpoint, whatever else of the job is changed.
+    /// Sets the uid of the last operator, which identifies its state in checkpoints even if the rest of the
+    /// job changes.
     pub fn uid(mut self, uid: &str) -> Self {
         self.pipeline.meta.uid = Some(uid.to_owned());
         self
@@ -470,7 +480,7 @@ impl<P: Pipeline, S: Stage<P::Out>> DataStream<S::Out, Then<P, S>> {
 }
 
 impl<P: Pipeline, S: Stage<P::Out>> DataStream<S::Out, Then<P, S>> {
-    /// The number of the operator's subtasks. The operators before it keep theirs: they are another task then.
+    /// Sets the parallelism of the last operator. Upstream operators keep theirs, and run in a separate task.
     pub fn set_parallelism(self, parallelism: usize) -> DataStream<S::Out, Then<P::Cut, S>> {
         let Then { pipeline, stage, meta, unclaimed } = self.pipeline;
         let before = P::cut(DataStream::new(self.topology, pipeline), parallelism.max(1));
@@ -484,25 +494,25 @@ struct SinkSettings {
     parallelism: Option<usize>,
 }
 
-/// A sink at the end of a stream.
+/// A sink that was added to the job. Its methods set the sink's name, uid and parallelism.
 pub struct DataStreamSink {
     settings: Rc<RefCell<SinkSettings>>,
 }
 
 impl DataStreamSink {
-    /// The sink's name.
+    /// Sets the sink's display name.
     pub fn name(self, name: &str) -> Self {
         self.settings.borrow_mut().meta.name = name.to_owned();
         self
     }
 
-    /// The sink's uid: what it has to commit is found by it in a checkpoint.
+    /// Sets the sink's uid, which identifies its pending commits in checkpoints.
     pub fn uid(self, uid: &str) -> Self {
         self.settings.borrow_mut().meta.uid = Some(uid.to_owned());
         self
     }
 
-    /// The number of its subtasks; that of the operator before it unless set.
+    /// Sets the sink's parallelism. The default is that of the upstream operator.
     pub fn set_parallelism(self, parallelism: usize) -> Self {
         self.settings.borrow_mut().parallelism = Some(parallelism.max(1));
         self

@@ -1,6 +1,7 @@
-//! What a job warns of, in a program that has set up no log: on standard error, since nobody would know otherwise why it does not get on.
+//! A fallback logger that prints warnings to standard error if the program has no `tracing` subscriber.
+//! Without it, a stalled job would give no reason.
 //!
-//! Invariant: a log that the program has set up itself before its first job is left alone.
+//! Invariant: a subscriber that the program installs before its first job is never replaced.
 
 use std::fmt::{self, Write};
 use std::str::FromStr;

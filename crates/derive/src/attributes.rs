@@ -1,4 +1,4 @@
-//! What `#[record(…)]` says of a struct and of a field.
+//! Parses the attributes of the derive macros.
 
 use syn::{Attribute, Error, LitInt, LitStr, Path, Result};
 
@@ -20,7 +20,7 @@ pub(crate) fn crate_path(attributes: &[Attribute], name: &str, default: &str) ->
     }
 }
 
-/// Of a field.
+/// The `#[record(…)]` attributes of a field.
 #[derive(Default)]
 pub(crate) struct FieldAttributes {
     pub(crate) rename: Option<LitStr>,

@@ -1,4 +1,5 @@
-//! The code that is derived: one column at a time, each call typed by the field.
+//! Code generation for `#[derive(Record)]`. The generated code converts one column at a time, with calls
+//! typed by the field.
 
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote, quote_spanned};

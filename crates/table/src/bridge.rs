@@ -1,4 +1,4 @@
-//! A stream's port becomes a table, and a query a port, in one graph.
+//! Converts between stream ports and SQL tables within one job graph.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -14,20 +14,22 @@ use streamkeeper_types::record::{Record, StreamRow, TableRow};
 
 use crate::convert::{FromTable, ToTable, rowtime_field};
 
-/// What a query emits, and by which operator.
+/// The output of a query in the job graph.
 #[derive(Debug, Clone)]
 pub struct Output<T> {
-    /// Where the records come from.
+    /// The port that emits the query's records.
     pub port: Port<Records<T>>,
-    /// Uid of the operator that emits them.
+    /// The uid of the emitting operator.
     pub uid: String,
 }
 
-/// Registers a stream as a temporary table. Its time attribute is the record's `#[record(rowtime)]` field, or a further column
-/// `rowtime` with the event times of the records; the stream's watermarks speak of either.
+/// Registers a stream as a temporary table. Its rowtime attribute is the record's `#[record(rowtime)]` field,
+/// or an extra column `rowtime` with the records' timestamps. The stream's watermarks apply to that
+/// attribute.
 ///
 /// # Errors
-/// When the name is taken, or the record has a rowtime field or a column of that name already.
+/// Fails if the name is already in use, or an extra column is requested but the record already has a rowtime
+/// field or a field of that name.
 pub fn register<T: StreamRow + 'static>(
     session: &mut Session,
     graph: &mut JobGraph,
@@ -77,11 +79,12 @@ where
     )
 }
 
-/// Adds a query to a graph. Its rows are records, whose event time is the query's time attribute; without one they have
-/// none (`i64::MIN`).
+/// Adds a query to a job graph. The output records take their timestamps from the query's rowtime attribute,
+/// or have none (`i64::MIN`) without one.
 ///
 /// # Errors
-/// When the query's columns are not those of the record, when it updates rows and `T` is no changelog, or it cannot be executed.
+/// Fails if the query's columns do not match the record, if it is an updating query and `T` is not a
+/// changelog, or if it cannot be executed.
 pub fn add_query<T: TableRow + 'static>(
     session: &Session,
     graph: &mut JobGraph,

@@ -1,6 +1,6 @@
-//! Records to batches and back: the operators at the edge.
+//! The operators that convert records to Arrow batches and back.
 //!
-//! Invariant: rows keep their order, and watermarks pass through between them as they came.
+//! Invariant: rows and watermarks keep their relative order.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(crate) fn rowtime_field(name: &str) -> Field {
     Field::new(name, DataType::from(TypeKind::TimestampLtz(3)).not_null())
 }
 
-/// Records become batches.
+/// Converts records to Arrow batches.
 pub(crate) struct ToTable<T> {
     /// Append a column of this name with the records' event times.
     pub(crate) rowtime: Option<String>,
@@ -78,7 +78,7 @@ fn with_rowtime(
     Ok(RecordBatch::try_new(Arc::new(ArrowSchema::new(fields)), columns)?)
 }
 
-/// Batches become records.
+/// Converts Arrow batches to records.
 pub(crate) struct FromTable<T> {
     /// Names of the columns, without the row kind.
     pub(crate) names: Arc<[String]>,

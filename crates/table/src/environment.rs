@@ -1,4 +1,4 @@
-//! The environment: streams as views, queries as streams, and a script's other statements.
+//! `StreamTableEnvironment` and `Table`: streams as views, queries as streams, and SQL scripts.
 
 use std::cell::RefCell;
 use std::ops::Deref;
@@ -15,7 +15,7 @@ use streamkeeper_types::schema::Field;
 use crate::Error;
 use crate::bridge::{add_query, register};
 
-/// A [`StreamExecutionEnvironment`] that knows SQL as well: streams and queries are parts of one job, which `execute` runs.
+/// A [`StreamExecutionEnvironment`] with SQL. Streams and queries are parts of one job, which `execute` runs.
 ///
 /// ```
 /// # extern crate streamkeeper_types as streamkeeper;
@@ -62,7 +62,7 @@ pub struct StreamTableEnvironment<'a> {
     session: RefCell<Session>,
 }
 
-/// The methods of the environment that it was created of.
+/// Gives access to the underlying stream environment.
 impl Deref for StreamTableEnvironment<'_> {
     type Target = StreamExecutionEnvironment;
 
@@ -72,7 +72,7 @@ impl Deref for StreamTableEnvironment<'_> {
 }
 
 impl<'a> StreamTableEnvironment<'a> {
-    /// SQL for the jobs of `env`, with an empty catalog and the configuration of `env`.
+    /// Creates a table environment for `env`, with an empty catalog and the configuration of `env`.
     pub fn create(env: &'a StreamExecutionEnvironment) -> Self {
         let mut config = streamkeeper_sql::config::new();
         for (key, value) in env.config().entries() {
@@ -82,10 +82,11 @@ impl<'a> StreamTableEnvironment<'a> {
         Self { env, session: RefCell::new(Session::new(config)) }
     }
 
-    /// Registers a stream as a temporary view, whose columns are the fields of its records. For a stream of [`Changelog`]s
-    /// the view changes as they say: it is a table that is updated, each `+U` after its `-U`.
+    /// Registers a stream as a temporary view, with one column per record field. A stream of [`Changelog`]s
+    /// becomes an updating table, in which each `+U` must follow its `-U`.
     ///
-    /// A field with `#[record(rowtime)]` is the view's time attribute: the stream's watermarks speak of it.
+    /// A field with `#[record(rowtime)]` is the view's rowtime attribute, to which the stream's watermarks
+    /// apply.
     ///
     /// ```
     /// # extern crate streamkeeper_types as streamkeeper;
@@ -114,7 +115,7 @@ impl<'a> StreamTableEnvironment<'a> {
     /// ```
     ///
     /// # Errors
-    /// When the name is taken, or the stream is of another environment.
+    /// Fails if the name is already in use, or the stream belongs to another environment.
     pub fn create_temporary_view<T, P>(&self, name: &str, stream: DataStream<T, P>) -> Result<(), Error>
     where
         T: StreamRow + Data,
@@ -123,11 +124,12 @@ impl<'a> StreamTableEnvironment<'a> {
         self.register(name, stream, None)
     }
 
-    /// As [`Self::create_temporary_view`], with a further column `rowtime`, TIMESTAMP_LTZ(3), that holds the records' event
-    /// times and is the time attribute.
+    /// Registers a stream as a temporary view with an extra TIMESTAMP_LTZ(3) column `rowtime`, which holds
+    /// the records' timestamps and is the rowtime attribute.
     ///
     /// # Errors
-    /// When the name is taken, the stream is of another environment, or a field is the event time or called `rowtime` already.
+    /// Fails if the name is already in use, the stream belongs to another environment, or the record already
+    /// has a rowtime field or a field named `rowtime`.
     pub fn create_temporary_view_with_rowtime<T, P>(
         &self,
         name: &str,
@@ -151,12 +153,13 @@ impl<'a> StreamTableEnvironment<'a> {
         self.env.with_graph(|graph| register(&mut session, graph, name, inputs, rowtime)).map_err(Error::sql)
     }
 
-    /// Removes a temporary view; its name is free again. False when there is none.
+    /// Drops a temporary view. Returns `false` if it does not exist.
     pub fn drop_temporary_view(&self, name: &str) -> bool {
         self.session.borrow_mut().drop_temporary(name)
     }
 
-    /// Registers a closure as a function that statements can call. A NULL in an argument that is no `Option` gives NULL.
+    /// Registers a closure as a scalar SQL function. If an argument is NULL and its parameter is not an
+    /// `Option`, the result is NULL.
     ///
     /// ```
     /// # extern crate streamkeeper_types as streamkeeper;
@@ -177,7 +180,7 @@ impl<'a> StreamTableEnvironment<'a> {
     /// ```
     ///
     /// # Errors
-    /// When the name is taken.
+    /// Fails if the name is already in use.
     pub fn create_temporary_function<Args: 'static>(
         &self,
         name: &str,
@@ -186,19 +189,23 @@ impl<'a> StreamTableEnvironment<'a> {
         self.session.borrow_mut().create_temporary_function(name, function).map_err(Error::sql)
     }
 
-    /// The rows of a query: records, whose fields its columns are; [`Row`](streamkeeper_types::record::Row)s, which
-    /// take what comes; or a [`Changelog`] of either, which an updating query needs.
+    /// Runs a query and returns its result as a stream. `T` is a record whose fields match the columns, a
+    /// dynamically typed [`Row`](streamkeeper_types::record::Row), or a [`Changelog`] of either. An
+    /// updating query needs a `Changelog`.
     ///
     /// # Errors
-    /// As [`Self::sql_query`] and [`Table::to_stream`].
+    /// Fails if the query is invalid ([`Self::sql_query`]), or its result cannot be converted to `T`
+    /// ([`Table::to_stream`]).
     pub fn sql<T: TableRow + Data>(&self, query: &str) -> Result<DataStream<T>, Error> {
         self.sql_query(query)?.to_stream()
     }
 
-    /// What a query says, as a table that can become a stream or a view.
+    /// Parses and validates a query. The returned table can be converted to a stream, or registered as a
+    /// view.
     ///
     /// # Errors
-    /// When the text is not one query, or it means nothing or is not supported; with its place in the text.
+    /// Fails if the text is not a single query, or is invalid or unsupported. The error has the location in
+    /// the text.
     pub fn sql_query(&self, text: &str) -> Result<Table<'_>, Error> {
         let parsed = parse_script(text).map_err(|e| Error::sql_in(text, e))?;
         let [statement] = parsed.as_slice() else {
@@ -211,11 +218,11 @@ impl<'a> StreamTableEnvironment<'a> {
         Ok(Table { tables: self, text: text.to_owned(), query })
     }
 
-    /// Executes the statements of a script: DDL changes the catalog, SET the configuration of queries, and what INSERT and
-    /// `EXECUTE STATEMENT SET` write becomes part of the job.
+    /// Executes a SQL script. DDL changes the catalog, SET changes the query configuration, and INSERT and
+    /// `EXECUTE STATEMENT SET` are added to the job.
     ///
     /// # Errors
-    /// When a statement means nothing, is not supported, or is a query: those of [`Self::sql`] are streams.
+    /// Fails if a statement is invalid, unsupported, or a query. Use [`Self::sql`] for queries.
     pub fn execute_sql(&self, script: &str) -> Result<Vec<StatementResult>, Error> {
         let mut results = Vec::new();
         for statement in parse_script(script).map_err(|e| Error::sql_in(script, e))? {
@@ -260,7 +267,7 @@ fn not_a_query(what: &str) -> SqlError {
     )
 }
 
-/// A query, before anything is made of it.
+/// A validated query that has not been added to the job. Created by [`StreamTableEnvironment::sql_query`].
 #[derive(Debug)]
 #[must_use = "a query does not run until it is converted to a stream that ends in a sink"]
 pub struct Table<'a> {
@@ -270,24 +277,26 @@ pub struct Table<'a> {
 }
 
 impl Table<'_> {
-    /// Its columns: names and Flink's types.
+    /// Returns the names and SQL types of the columns.
     pub fn columns(&self) -> Vec<Field> {
         self.query.columns()
     }
 
-    /// Whether it updates or deletes rows that it gave before: then it is no stream of rows, but one of changes.
+    /// Returns whether the query updates or deletes earlier rows. Such a query can only be converted to a
+    /// changelog stream.
     pub fn is_changelog(&self) -> bool {
         self.query.is_changelog()
     }
 
-    /// Its rows. The event time of a record is the time attribute among the columns; without one it has none.
+    /// Converts the table to a stream. Records take their timestamps from the rowtime column, or have none
+    /// without one.
     ///
-    /// A record's columns are found by name. Where Flink casts the columns of an INSERT to those of its table, columns are
-    /// cast to the record's, INT to a field of `i64`, say.
+    /// Columns are matched to fields by name, and are cast implicitly as in an INSERT, for example from INT
+    /// to `i64`.
     ///
     /// # Errors
-    /// When its columns are not the record's fields: the message names columns and types. When it updates rows and `T` is no
-    /// [`Changelog`]. When there are two time attributes among its columns, or it cannot be executed.
+    /// Fails if the columns do not match the record's fields (the message lists both), if the query is
+    /// updating and `T` is not a [`Changelog`], if it has two rowtime columns, or if it cannot be executed.
     pub fn to_stream<T: TableRow + Data>(&self) -> Result<DataStream<T>, Error> {
         let env = self.tables.env;
         let mut session = self.tables.session.borrow_mut();
@@ -297,10 +306,11 @@ impl Table<'_> {
         Ok(env.from_port(output.port, output.uid))
     }
 
-    /// Its changes, new rows included. See [`Table::to_stream`].
+    /// Converts the table to a stream of inserts, updates and deletes. Columns are matched as in
+    /// [`Table::to_stream`].
     ///
     /// # Errors
-    /// As [`Table::to_stream`].
+    /// Fails in the same cases as [`Table::to_stream`].
     pub fn to_changelog_stream<T: TableRow>(&self) -> Result<DataStream<Changelog<T>>, Error>
     where
         Changelog<T>: Data,
@@ -308,10 +318,10 @@ impl Table<'_> {
         self.to_stream()
     }
 
-    /// Gives it a name for other queries.
+    /// Registers the table as a temporary view, for use in other queries.
     ///
     /// # Errors
-    /// When the name is taken.
+    /// Fails if the name is already in use.
     pub fn create_temporary_view(&self, name: &str) -> Result<(), Error> {
         self.tables.session.borrow_mut().create_temporary_view(name, &self.query).map_err(Error::sql)
     }

@@ -1,4 +1,4 @@
-//! What can be wrong with a job of streams and SQL.
+//! The error type of jobs that combine streams and SQL.
 
 use streamkeeper_sql::error::SqlError;
 
@@ -7,15 +7,15 @@ use streamkeeper_sql::error::SqlError;
 /// `Debug` prints the same message as `Display`, because Rust uses `Debug` for an error that `main` returns.
 #[derive(thiserror::Error)]
 pub enum Error {
-    /// A statement means nothing, or its rows are not the records that are wanted.
+    /// A SQL statement is invalid, or its result does not match the requested record type.
     #[error("{message}")]
     Sql {
-        /// What is wrong, and where in the text.
+        /// The error message, with its location in the SQL text.
         message: String,
-        /// The same, without the text.
+        /// The underlying error, without the SQL text.
         source: SqlError,
     },
-    /// A stream or the job.
+    /// The stream is invalid, or the job failed.
     #[error(transparent)]
     Stream(#[from] streamkeeper_datastream::Error),
 }

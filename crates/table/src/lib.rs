@@ -1,8 +1,9 @@
-//! Between typed streams and Flink SQL: a stream is a table, and a query's rows are a stream.
+//! The bridge between the DataStream API and Flink SQL: converts streams to tables, and query results to
+//! streams.
 //!
-//! - [`StreamTableEnvironment`]: views of streams, and streams of queries; [`Table`]: a query
-//! - [`bridge`]: the same between ports of a graph
-//! - `convert`: records to Arrow batches and back, whole batches at the edge of two worlds
+//! - [`StreamTableEnvironment`] and [`Table`]: the user-facing API
+//! - [`bridge`]: the same conversions on the ports of a job graph
+//! - `convert`: the operators that convert between records and Arrow batches
 pub mod bridge;
 mod convert;
 mod environment;

@@ -1,4 +1,4 @@
-//! What is called for each record.
+//! The `AsyncFunction` trait, and its adapter for closures.
 
 use std::future::Future;
 
@@ -6,38 +6,41 @@ use crate::Data;
 use crate::error::Result;
 use crate::process::TaskInfo;
 
-/// An async call for each record. All calls of a subtask share one function, and run at the same time: what they change needs a
-/// lock or an atomic. They run on few threads, which a call must not block: it awaits instead.
+/// An asynchronous request for each record, such as a lookup in an external service. The calls of a subtask
+/// share one function and run concurrently, so mutable data needs a lock or an atomic. Calls run on a small
+/// thread pool and must not block.
 pub trait AsyncFunction<I>: Clone + Send + Sync + 'static {
-    /// What a call results in.
+    /// The type of the output records.
     type Out: Data;
 
-    /// Called once in each subtask, before the first record; for clients that the calls share. It runs within a tokio runtime.
+    /// Called once in each subtask, before the first record, inside a tokio runtime. Create shared clients
+    /// here.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn open(&mut self, info: &TaskInfo) -> Result {
         let _ = info;
         Ok(())
     }
 
-    /// Calls the outside. An implementation is written as `async fn`.
+    /// Performs the request for one record. Implement it as an `async fn`.
     ///
     /// # Errors
-    /// Any: the call is repeated if the retry strategy says so, or the task fails.
+    /// An error fails the task, unless the retry strategy retries the call.
     fn async_invoke(&self, value: I) -> impl Future<Output = Result<Vec<Self::Out>>> + Send;
 
-    /// The record took too long: what to emit for it instead. The call has been dropped. Must not block.
+    /// Returns the records to emit when a call has timed out. The call's future has been dropped. Must not
+    /// block.
     ///
     /// # Errors
-    /// Any, to fail the task; it does so unless the method is implemented.
+    /// Any error fails the task. The default implementation always fails.
     fn timeout(&self, value: I) -> Result<Vec<Self::Out>> {
         let _ = value;
         Err("Async function call has timed out.".into())
     }
 }
 
-/// A closure that returns a future, as an [`AsyncFunction`].
+/// Adapts a closure that returns a future to an [`AsyncFunction`].
 #[derive(Clone)]
 pub struct AsyncFn<F>(pub F);
 

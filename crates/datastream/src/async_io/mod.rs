@@ -1,10 +1,14 @@
-//! Async I/O: a call to the outside for each record, many at a time, without blocking the task. The names are Flink's.
+//! Async I/O, as in Flink: concurrent requests to an external system that do not block the task.
 //!
-//! Futures run on threads of their own, which all operators of the process share; the operator starts them, and takes their
-//! results between two inputs. What is in flight is in the checkpoint, and is called again after a restore: a call should be
-//! idempotent. When the parallelism has changed, a record that was in flight may be overtaken by later ones of its key.
+//! Futures run on a thread pool that all operators of the process share. The operator starts them, and
+//! collects their results between inputs. In-flight records are checkpointed and requested again after a
+//! restore, so a call should be idempotent. After rescaling, later records of a key may overtake a record
+//! that was in flight.
 //!
-//! - [`function`]: what is called; [`retry`]: how often; [`queue`]: in which order results leave; [`operator`]: all of it at work
+//! - [`function`]: the user's function
+//! - [`retry`]: retry strategies
+//! - [`queue`]: the order of results
+//! - [`operator`]: the operator
 mod function;
 mod operator;
 mod queue;
@@ -26,13 +30,15 @@ pub(crate) use operator::STATE;
 pub use queue::OutputMode;
 pub use retry::AsyncRetryStrategy;
 
-/// A stream of the results of async calls, which begin their task.
+/// The output stream of an async operator, which starts a new task.
 pub type AsyncStream<T, F, O> = DataStream<O, Then<FromPorts<T>, AsyncWait<F, O>>>;
 
-/// Makes streams of the results of async calls.
+/// Applies an [`AsyncFunction`] to a stream, like Flink's `AsyncDataStream`.
 ///
-/// - `timeout`: how long a record may take, retries included; then [`AsyncFunction::timeout`] decides. Zero: for ever.
-/// - `capacity`: how many records may be in flight in a subtask, at least one; no input is read while there are so many.
+/// - `timeout`: the time limit for a record, including retries, after which [`AsyncFunction::timeout`] is
+///   called. Zero disables it.
+/// - `capacity`: the maximum number of in-flight records per subtask, at least 1. At the limit the operator
+///   applies backpressure.
 ///
 /// ```
 /// use std::time::Duration;
@@ -64,7 +70,7 @@ pub type AsyncStream<T, F, O> = DataStream<O, Then<FromPorts<T>, AsyncWait<F, O>
 pub struct AsyncDataStream;
 
 impl AsyncDataStream {
-    /// Results leave as they come; none passes a watermark.
+    /// Applies an async function, and emits results as they complete. Results never cross a watermark.
     pub fn unordered_wait<T, P, F>(
         stream: DataStream<T, P>,
         function: F,
@@ -80,7 +86,7 @@ impl AsyncDataStream {
         Self::unordered_wait_with_retry(stream, function, timeout, capacity, retry)
     }
 
-    /// Results leave in the order of their records.
+    /// Applies an async function, and emits results in input order.
     pub fn ordered_wait<T, P, F>(
         stream: DataStream<T, P>,
         function: F,
@@ -96,7 +102,8 @@ impl AsyncDataStream {
         Self::ordered_wait_with_retry(stream, function, timeout, capacity, retry)
     }
 
-    /// As [`AsyncDataStream::unordered_wait`]; calls are repeated as `retry` says.
+    /// Applies an async function with retries, and emits results as they complete. Results never cross a
+    /// watermark.
     pub fn unordered_wait_with_retry<T, P, F>(
         stream: DataStream<T, P>,
         function: F,
@@ -112,7 +119,7 @@ impl AsyncDataStream {
         stream.async_wait(AsyncWait::new(function, OutputMode::Unordered, timeout, capacity, retry))
     }
 
-    /// As [`AsyncDataStream::ordered_wait`]; calls are repeated as `retry` says.
+    /// Applies an async function with retries, and emits results in input order.
     pub fn ordered_wait_with_retry<T, P, F>(
         stream: DataStream<T, P>,
         function: F,
@@ -138,8 +145,9 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         self.shared().then("async wait operator", stage)
     }
 
-    /// Calls an async closure for each record; results leave as they come, but none passes a watermark. For `timeout` and
-    /// `capacity`, and for functions that keep a client or handle timeouts, see [`AsyncDataStream`].
+    /// Calls an async closure for each record, and emits results as they complete. Results never cross a
+    /// watermark. [`AsyncDataStream`] explains `timeout` and `capacity`, and accepts functions that hold a
+    /// client or handle timeouts.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -170,7 +178,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         AsyncDataStream::unordered_wait(self, AsyncFn(function), timeout, capacity)
     }
 
-    /// As [`DataStream::unordered_wait`], but results leave in the order of their records.
+    /// Calls an async closure for each record, and emits results in input order. [`AsyncDataStream`] explains
+    /// `timeout` and `capacity`.
     ///
     /// ```
     /// # use std::time::Duration;

@@ -1,8 +1,9 @@
-//! Async I/O at work in one subtask: starts calls, takes their results, repeats or gives up, and keeps what is in flight in the
-//! checkpoint.
+//! The async I/O operator: starts calls, collects results, handles retries and timeouts, and checkpoints
+//! in-flight records.
 //!
-//! Invariants: at most `capacity` records are in flight; a batch's surplus waits, and no further input is read until it has
-//! been started. Calls are started in the order of their records, so the oldest one in flight has the earliest deadline.
+//! Invariants: at most `capacity` records are in flight. The rest of a batch waits, and no further input is
+//! read until it has been started. Calls start in input order, so the oldest in-flight record has the
+//! earliest deadline.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,11 +61,11 @@ impl<F: Clone, O> Clone for AsyncWait<F, O> {
     }
 }
 
-/// What came of a call; the error says what it said when it panicked.
+/// The outcome of a call. The outer error is a panic message.
 type Outcome<O> = std::result::Result<Result<Vec<O>>, String>;
 
-/// Where calls leave what came of them: record and outcome. A record is not called again before its outcome was taken, so there
-/// is at most one of each.
+/// The outcomes of completed calls. A record is not retried before its outcome is taken, so it has at most
+/// one entry.
 struct Inbox<O> {
     outcomes: Mutex<Vec<(u64, Outcome<O>)>>,
     filled: AtomicBool,
@@ -88,7 +89,7 @@ impl<O> Inbox<O> {
     }
 }
 
-/// A record whose result has not come.
+/// A record whose call has not completed.
 struct InFlight {
     /// How often it was called, from 1.
     attempt: u32,
@@ -98,7 +99,7 @@ struct InFlight {
     call: Option<Call>,
 }
 
-/// An [`AsyncFunction`] at work.
+/// The operator that runs one [`AsyncFunction`] in a subtask.
 pub struct AsyncLogic<I, F: AsyncFunction<I>> {
     stage: AsyncWait<F, F::Out>,
     function: Arc<F>,
@@ -143,7 +144,7 @@ impl<I: Data, F: AsyncFunction<I>> Stage<I> for AsyncWait<F, F::Out> {
 
 pub(crate) const STATE: &str = "$async-wait";
 
-/// The records in flight in subtask `.0` of `.1`, with their event times.
+/// The checkpointed state: subtask index, parallelism, and the in-flight records with their timestamps.
 type InFlightState<I> = (u32, u32, Vec<(I, Timestamp)>);
 
 fn layout<I: Data>() -> Layout {

@@ -1,22 +1,22 @@
-//! In which order results leave: the pure core of async I/O.
+//! The result queue of async I/O, which decides the output order. It does no I/O.
 //!
-//! Invariants: no result passes a watermark, in either direction; in ordered mode none passes another. A record is kept until
-//! its result has left.
+//! Invariants: no result crosses a watermark, in either direction. In ordered mode no result overtakes
+//! another. A record is retained until its result has been emitted.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use streamkeeper_dataflow::time::Timestamp;
 
-/// The order of results.
+/// The order in which results are emitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutputMode {
-    /// That of their records.
+    /// Input order.
     Ordered,
-    /// Any, between two watermarks.
+    /// Completion order, between two watermarks.
     Unordered,
 }
 
-/// Records in flight, results that wait, and the watermarks between them.
+/// In-flight records, completed results, and the watermarks between them.
 pub(super) struct Queue<I, O> {
     mode: OutputMode,
     /// By number, that is by arrival.
@@ -33,14 +33,14 @@ struct Record<I> {
     segment: u64,
 }
 
-/// Records that may pass each other, and the watermark after them.
+/// Records that may be reordered, and the watermark that follows them.
 struct Segment<O> {
     pending: usize,
     done: VecDeque<(u64, Vec<O>)>,
     watermark: Option<Timestamp>,
 }
 
-/// What leaves.
+/// An element that is ready to be emitted.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Ready<O> {
     /// The results of a record, and its event time.

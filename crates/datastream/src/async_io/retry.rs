@@ -1,4 +1,4 @@
-//! When a call is repeated.
+//! Retry strategies for async calls.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use std::time::Duration;
 type IfResult<O> = Arc<dyn Fn(&[O]) -> bool + Send + Sync>;
 type IfException = Arc<dyn Fn(&(dyn Error + Send + Sync + 'static)) -> bool + Send + Sync>;
 
-/// How often, when and why a call is repeated. Unless told otherwise, a call that fails is; one that succeeds is not.
+/// Decides whether and when an async call is retried. By default, errors are retried and successful results
+/// are not.
 ///
 /// ```
 /// use std::time::Duration;
@@ -50,18 +51,18 @@ impl<O> Clone for AsyncRetryStrategy<O> {
 }
 
 impl<O> AsyncRetryStrategy<O> {
-    /// Calls are not repeated.
+    /// Never retries.
     pub fn no_retry() -> Self {
         Self::fixed_delay(0, Duration::ZERO)
     }
 
-    /// A call is repeated up to `max_attempts` times, `delay` after the last time.
+    /// Retries up to `max_attempts` times, waiting `delay` before each retry.
     pub fn fixed_delay(max_attempts: u32, delay: Duration) -> Self {
         Self::exponential_backoff(max_attempts, delay, delay, 1.0)
     }
 
-    /// A call is repeated up to `max_attempts` times: after `initial_delay`, then after `multiplier` times as long as before, but
-    /// no longer than `max_retry_delay`.
+    /// Retries up to `max_attempts` times. The delay starts at `initial_delay`, and grows by `multiplier` up
+    /// to `max_retry_delay`.
     pub fn exponential_backoff(
         max_attempts: u32,
         initial_delay: Duration,
@@ -78,13 +79,13 @@ impl<O> AsyncRetryStrategy<O> {
         }
     }
 
-    /// Repeats calls with such results.
+    /// Also retries calls whose result matches `predicate`.
     pub fn if_result(mut self, predicate: impl Fn(&[O]) -> bool + Send + Sync + 'static) -> Self {
         self.if_result = Some(Arc::new(predicate));
         self
     }
 
-    /// Repeats calls that fail with such errors, and no others.
+    /// Retries only the errors that match the predicate.
     pub fn if_exception(
         mut self,
         predicate: impl Fn(&(dyn Error + Send + Sync + 'static)) -> bool + Send + Sync + 'static,
@@ -93,7 +94,7 @@ impl<O> AsyncRetryStrategy<O> {
         self
     }
 
-    /// How long to wait before repetition `n`, from 1; `None`: there is none.
+    /// Returns the delay before retry `n`, counted from 1, or `None` if the retries are exhausted.
     pub fn delay(&self, n: u32) -> Option<Duration> {
         if n > self.max_attempts {
             return None;

@@ -1,6 +1,6 @@
-//! The threads on which async calls run, made when they are first needed.
+//! The tokio runtime for async calls, created on first use.
 //!
-//! They are not those of other I/O of the process: a call that blocks them against the rules delays calls, and nothing else.
+//! It is separate from the process's other I/O, so a call that wrongly blocks delays only other calls.
 
 use std::any::Any;
 use std::future::{Future, poll_fn};
@@ -28,7 +28,7 @@ pub(crate) fn runtime() -> OperatorResult<&'static Runtime> {
     })
 }
 
-/// A call that is dropped when this is.
+/// A running call, which is aborted on drop.
 pub(super) struct Call(AbortHandle);
 
 impl Call {
@@ -48,7 +48,7 @@ impl Drop for Call {
     }
 }
 
-/// The output of `future`, or what it said when it panicked.
+/// Returns the output of `future`, or its panic message.
 async fn caught<F: Future>(future: F) -> Result<F::Output, String> {
     let mut future = pin!(future);
     poll_fn(move |context| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context))) {

@@ -1,7 +1,7 @@
-//! Functions of a keyed stream and the broadcast stream that rules it.
+//! `KeyedBroadcastProcessFunction` and its operator.
 //!
-//! For a record of the main stream and for timers it is a [`KeyedProcessFunction`] that reads broadcast state ([`Ruled`]); a
-//! record of the broadcast stream has no key, and is handled beside it.
+//! For main-stream records and timers, the function runs as a [`KeyedProcessFunction`] that reads broadcast
+//! state ([`Ruled`]). Broadcast records have no key, and are processed separately.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::process::{
 };
 use crate::state::StateBackend;
 
-/// A function of a record and what it keeps for the record's key, ruled by broadcast state.
+/// Processes a keyed stream together with a broadcast stream. It has keyed state, timers and broadcast state.
 ///
 /// ```
 /// use streamkeeper_datastream::state::ValueState;
@@ -88,23 +88,23 @@ use crate::state::StateBackend;
 /// # Ok::<(), streamkeeper_datastream::Error>(())
 /// ```
 pub trait KeyedBroadcastProcessFunction<K, I, R>: Clone + Send + Sync + 'static {
-    /// What it emits.
+    /// The type of the output records.
     type Out: Data;
-    /// The keyed states it works with.
+    /// The keyed state handles that `open` returns: one handle, or a tuple or struct of several.
     type State: 'static;
-    /// The broadcast state: that of the descriptor given to [`crate::DataStream::broadcast_state`].
+    /// The broadcast state. It must match the descriptor passed to [`crate::DataStream::broadcast_state`].
     type Broadcast: Clone + Send + Sync + 'static;
 
     /// Declares the keyed states. Called once in each subtask, before the first record.
     ///
     /// # Errors
-    /// Those of the declarations, or any, to fail the task.
+    /// Any error, such as an invalid state declaration, fails the task.
     fn open(&mut self, context: &mut OpenContext<'_, K>) -> Result<Self::State>;
 
-    /// Handles a record of the main stream. States give the values of its key.
+    /// Processes a record of the main stream. Keyed state is scoped to the record's key.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element(
         &mut self,
         value: I,
@@ -114,11 +114,11 @@ pub trait KeyedBroadcastProcessFunction<K, I, R>: Clone + Send + Sync + 'static 
         out: &mut Collector<Self::Out>,
     ) -> Result;
 
-    /// Handles a record of the broadcast stream, in every subtask. What it does to the broadcast state must depend on nothing
-    /// but the record and that state.
+    /// Processes a record of the broadcast stream, in every subtask. Updates of the broadcast state must be
+    /// deterministic: they may depend only on the record and on that state.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_broadcast_element(
         &mut self,
         value: R,
@@ -127,10 +127,10 @@ pub trait KeyedBroadcastProcessFunction<K, I, R>: Clone + Send + Sync + 'static 
         out: &mut Collector<Self::Out>,
     ) -> Result;
 
-    /// A timer is due. States give the values of its key.
+    /// Called when a timer fires. State is scoped to the timer's key.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn on_timer(
         &mut self,
         time_ms: Timestamp,
@@ -145,7 +145,7 @@ pub trait KeyedBroadcastProcessFunction<K, I, R>: Clone + Send + Sync + 'static 
     }
 }
 
-/// What a keyed function may ask and do while it handles a record of the broadcast stream.
+/// The context of a [`KeyedBroadcastProcessFunction`] while it processes a broadcast record.
 pub struct KeyedBroadcastContext<'a, K, State> {
     backend: &'a mut StateBackend<K>,
     state: &'a mut State,
@@ -153,10 +153,11 @@ pub struct KeyedBroadcastContext<'a, K, State> {
 }
 
 impl<K: Key + Sync, State> KeyedBroadcastContext<'_, K, State> {
-    /// Calls `apply` for each key of this subtask that has state; `State` gives the values of that key, and can change them.
+    /// Calls `apply` for each key that has state in this subtask. During the call, the state handles read and
+    /// update that key's values.
     ///
     /// # Errors
-    /// The first of `apply`, which is not called for further keys then.
+    /// Stops at the first error of `apply`, and returns it.
     pub fn apply_to_keyed_state(&mut self, mut apply: impl FnMut(&K, &mut State) -> Result) -> Result {
         let mut failure = None;
         let visited = self.backend.visit_all(|key| {
@@ -184,7 +185,7 @@ impl<K, State> std::ops::DerefMut for KeyedBroadcastContext<'_, K, State> {
     }
 }
 
-/// The function with its broadcast state, which is there once it is opened.
+/// The user's function with its broadcast state, which is set when it is opened.
 #[derive(Clone)]
 pub(crate) struct Ruled<F, B, R> {
     function: F,
@@ -241,7 +242,7 @@ pub struct KeyedBroadcast<F, S, D> {
     pub(crate) descriptor: D,
 }
 
-/// A [`KeyedBroadcastProcessFunction`] at work.
+/// The operator that runs one [`KeyedBroadcastProcessFunction`] in a subtask.
 pub struct KeyedBroadcastLogic<I, R, F, S, D>
 where
     R: Data,

@@ -1,11 +1,12 @@
-//! Broadcast state: rules that every subtask has all of, and that change while the job runs.
+//! Broadcast state: data, such as rules, that is replicated to every subtask and updated while the job runs.
 //!
-//! The records of the broadcast stream go to every subtask, which keeps in its broadcast state what they say; records of the
-//! main stream are handled by what it keeps. A function gets the state by `&` for a record of the main stream, by `&mut`
-//! for one of the broadcast stream: what is written is then the same in all subtasks, provided the function does the same
-//! in each.
+//! Every subtask receives every record of the broadcast stream, and updates its broadcast state. A function
+//! gets the state by `&mut` for broadcast records and by `&` for main-stream records, so the state is
+//! identical in all subtasks if the function is deterministic.
 //!
-//! - [`state`]: the state and its descriptors; [`process`]: functions without a key; [`keyed`]: functions with one
+//! - [`state`]: the state and its descriptors
+//! - [`process`]: non-keyed functions
+//! - [`keyed`]: keyed functions
 mod keyed;
 mod process;
 mod state;
@@ -27,7 +28,8 @@ pub use keyed::{KeyedBroadcast, KeyedBroadcastContext, KeyedBroadcastProcessFunc
 pub use process::{Broadcast, BroadcastProcessFunction};
 pub use state::{BroadcastDescriptor, BroadcastState, MapStateDescriptor};
 
-/// A stream that goes to every subtask, with the state that is kept of it. Made by [`DataStream::broadcast_state`].
+/// A stream that is sent to every subtask, with the descriptor of its broadcast state. Created by
+/// [`DataStream::broadcast_state`].
 #[must_use = "a broadcast stream has no effect until it is passed to `connect`"]
 pub struct BroadcastStream<R: Data, D> {
     from: FromPorts<R>,
@@ -35,8 +37,8 @@ pub struct BroadcastStream<R: Data, D> {
 }
 
 impl<R: Data, P: Pipeline<Out = R>> DataStream<R, P> {
-    /// The stream as the rules of another, to be given to [`DataStream::connect`] or [`KeyedStream::connect`]: Flink's
-    /// `broadcast` with descriptors. `descriptor` is a [`MapStateDescriptor`] or a tuple of several.
+    /// Turns the stream into a broadcast stream for [`DataStream::connect`] or [`KeyedStream::connect`], like
+    /// Flink's `broadcast(descriptors)`. `descriptor` is a [`MapStateDescriptor`] or a tuple of several.
     ///
     /// See [`BroadcastProcessFunction`] for an example.
     pub fn broadcast_state<D: BroadcastDescriptor>(self, descriptor: D) -> BroadcastStream<R, D> {
@@ -67,7 +69,7 @@ impl<T: Data, S: KeySelector<T>, R: Data, D> Connect<KeyedStream<T, S>> for Broa
     }
 }
 
-/// A stream, and the broadcast stream that rules it.
+/// A non-keyed stream connected with a broadcast stream.
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct BroadcastConnectedStream<T: Data, R: Data, D> {
     main: DataStream<T>,
@@ -75,7 +77,7 @@ pub struct BroadcastConnectedStream<T: Data, R: Data, D> {
 }
 
 impl<T: Data, R: Data, D: BroadcastDescriptor> BroadcastConnectedStream<T, R, D> {
-    /// Applies a function to both. It has as many subtasks as the main stream.
+    /// Applies a broadcast process function to both streams, with the parallelism of the main stream.
     pub fn process<F>(self, function: F) -> DataStream<F::Out, Two<T, R, Broadcast<F, D>>>
     where
         F: BroadcastProcessFunction<T, R, Broadcast = D::State>,
@@ -87,7 +89,7 @@ impl<T: Data, R: Data, D: BroadcastDescriptor> BroadcastConnectedStream<T, R, D>
     }
 }
 
-/// A keyed stream, and the broadcast stream that rules it.
+/// A keyed stream connected with a broadcast stream.
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct KeyedBroadcastConnectedStream<T: Data, S: KeySelector<T>, R: Data, D> {
     main: KeyedStream<T, S>,
@@ -102,7 +104,7 @@ where
     R: Data,
     D: BroadcastDescriptor,
 {
-    /// Applies a function to both.
+    /// Applies a keyed broadcast process function to both streams.
     #[expect(clippy::type_complexity, reason = "it is not written down by hand")]
     pub fn process<F>(self, function: F) -> DataStream<F::Out, Two<T, R, KeyedBroadcast<F, S, D>>>
     where

@@ -1,4 +1,4 @@
-//! Functions of a stream and the broadcast stream that rules it.
+//! `BroadcastProcessFunction` and its operator.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::collector::Collector;
 use crate::error::{Result, operator_error};
 use crate::process::{ProcessContext, Runtime, TaskInfo};
 
-/// A function of a record, ruled by broadcast state, without keyed state.
+/// Processes a non-keyed stream together with a broadcast stream. It has broadcast state, but no keyed state.
 ///
 /// ```
 /// use streamkeeper_datastream::{
@@ -68,24 +68,24 @@ use crate::process::{ProcessContext, Runtime, TaskInfo};
 /// # Ok::<(), streamkeeper_datastream::Error>(())
 /// ```
 pub trait BroadcastProcessFunction<I, R>: Clone + Send + Sync + 'static {
-    /// What it emits.
+    /// The type of the output records.
     type Out: Data;
-    /// The broadcast state: that of the descriptor given to [`crate::DataStream::broadcast_state`].
+    /// The broadcast state. It must match the descriptor passed to [`crate::DataStream::broadcast_state`].
     type Broadcast: Clone + Send + Sync + 'static;
 
     /// Called once in each subtask, before the first record.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn open(&mut self, info: &TaskInfo) -> Result {
         let _ = info;
         Ok(())
     }
 
-    /// Handles a record of the main stream.
+    /// Processes a record of the main stream.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element(
         &mut self,
         value: I,
@@ -94,11 +94,11 @@ pub trait BroadcastProcessFunction<I, R>: Clone + Send + Sync + 'static {
         out: &mut Collector<Self::Out>,
     ) -> Result;
 
-    /// Handles a record of the broadcast stream, in every subtask. What it does to the broadcast state must depend on nothing
-    /// but the record and that state.
+    /// Processes a record of the broadcast stream, in every subtask. Updates of the broadcast state must be
+    /// deterministic: they may depend only on the record and on that state.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_broadcast_element(
         &mut self,
         value: R,
@@ -115,7 +115,7 @@ pub struct Broadcast<F, D> {
     pub(crate) descriptor: D,
 }
 
-/// A [`BroadcastProcessFunction`] at work.
+/// The operator that runs one [`BroadcastProcessFunction`] in a subtask.
 pub struct BroadcastLogic<F, D: BroadcastDescriptor, O> {
     function: F,
     descriptor: D,

@@ -1,6 +1,7 @@
-//! The state that every subtask has all of, and what names it.
+//! Broadcast state and its descriptors.
 //!
-//! Invariant: it is the same in all subtasks at a barrier, so one of them writes it, and all read it back.
+//! Invariant: the state is identical in all subtasks at a barrier, so one subtask writes it and all restore
+//! it.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -20,32 +21,32 @@ pub(crate) trait Entry: Data + Sync {}
 
 impl<T: Data + Sync> Entry for T {}
 
-/// A map that every subtask has all of.
+/// A map that is replicated in every subtask.
 #[derive(Debug, Clone)]
 pub struct BroadcastState<UK, UV>(HashMap<UK, UV, RandomState>);
 
 impl<UK: Eq + Hash, UV> BroadcastState<UK, UV> {
-    /// The value of `key`.
+    /// Returns the value for `key`.
     pub fn get(&self, key: &UK) -> Option<&UV> {
         self.0.get(key)
     }
 
-    /// Whether there is a value for `key`.
+    /// Returns whether the map has an entry for `key`.
     pub fn contains(&self, key: &UK) -> bool {
         self.0.contains_key(key)
     }
 
-    /// All entries, in no order.
+    /// Iterates over the entries, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (&UK, &UV)> {
         self.0.iter()
     }
 
-    /// Number of entries.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -60,13 +61,13 @@ impl<UK: Eq + Hash, UV> BroadcastState<UK, UV> {
         self.0.remove(key)
     }
 
-    /// Removes everything.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.0.clear();
     }
 }
 
-/// Names a map of broadcast state, and the types of its entries.
+/// The name and the key and value types of a [`BroadcastState`].
 ///
 /// ```
 /// use streamkeeper_datastream::MapStateDescriptor;
@@ -80,12 +81,12 @@ pub struct MapStateDescriptor<UK, UV> {
 }
 
 impl<UK, UV> MapStateDescriptor<UK, UV> {
-    /// A map with this name, unique within its operator.
+    /// Creates a descriptor. The name must be unique within the operator.
     pub fn new(name: &str) -> Self {
         Self { name: name.into(), entries: PhantomData }
     }
 
-    /// Its name.
+    /// Returns the name.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -97,21 +98,21 @@ impl<UK, UV> Clone for MapStateDescriptor<UK, UV> {
     }
 }
 
-/// Names one or several maps of broadcast state.
+/// Describes the broadcast state of an operator: a [`MapStateDescriptor`], or a tuple of several.
 pub trait BroadcastDescriptor: Clone + Send + Sync + 'static {
     /// The state: a [`BroadcastState`], or a tuple of several.
     type State: Clone + Send + Sync + 'static;
 
-    /// Adds the names.
+    /// Appends the names of the states to `into`.
     fn names(&self, into: &mut Vec<String>);
 
-    /// The state of a checkpoint; empty without one.
+    /// Restores the state from a checkpoint. Without a checkpoint, the state is empty.
     ///
     /// # Errors
-    /// When it was written under other types, or is damaged.
+    /// Fails if the stored state has incompatible types, or is corrupt.
     fn restore(&self, restored: &RestoredState) -> OperatorResult<Self::State>;
 
-    /// What writes `state` to a checkpoint.
+    /// Returns a function that writes `state` to a checkpoint.
     fn snapshot(&self, state: Self::State) -> SnapshotFn;
 }
 

@@ -1,6 +1,7 @@
-//! A task in the making whose operators are forgotten: what is appended cannot be compiled with them.
+//! Type-erased pipelines. Operators that are appended later cannot be inlined with the erased ones.
 //!
-//! Invariant: operators that give what they take stay in the task, as operators of the runtime; others begin a task of their own.
+//! Invariant: an appended operator with equal input and output types stays in the task, as a runtime
+//! operator. Any other starts a new task.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use crate::watermark::{
     AssignTimestampsAndWatermarks, TimestampAssigner, WatermarkGenerator, WatermarkStrategy,
 };
 
-/// Adds the task to the graph, followed by operators of the runtime.
+/// Adds the task to the graph, followed by runtime operators.
 type Add<T> = Arc<dyn Fn(&mut JobGraph, Rest<T>) -> Port<Records<T>> + Send + Sync>;
 
-/// See [`DataStream::boxed`].
+/// A type-erased pipeline. Created by [`DataStream::boxed`].
 pub struct Boxed<T> {
     add: Add<T>,
     /// Uid of its last operator.
@@ -36,9 +37,11 @@ impl<T> Clone for Boxed<T> {
 }
 
 impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
-    /// The same stream under a type that does not name its operators, so that one variable can hold it however many it has.
+    /// Erases the operators from the stream's type, so that one variable can hold streams that were built
+    /// differently.
     ///
-    /// It costs a call for each batch, which is little; where the next operator gives another type, a task more.
+    /// This costs one dynamic call per batch, and an additional task if the next operator changes the record
+    /// type.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;

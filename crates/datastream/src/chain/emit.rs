@@ -1,6 +1,6 @@
-//! The end of a chain.
+//! The last link of an operator chain, which collects the output batch.
 //!
-//! Invariant: records leave in the order in which they were pushed, each with its event time.
+//! Invariant: records are emitted in the order in which they were pushed, each with its timestamp.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use super::{Push, Running};
 
-/// The end of a chain: gathers what leaves it.
+/// The last link of an operator chain, which collects the output batch.
 pub struct Emit<O> {
     batch: Records<O>,
     cuts: Vec<Cut>,

@@ -1,21 +1,21 @@
-//! From batches to records.
+//! Feeds the records of a batch into an operator chain.
 //!
-//! Invariant: a batch's records are pushed in order; the first that fails is the last.
+//! Invariant: records are pushed in order, and the first error stops the batch.
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::{Either, Records, Rows};
 
 use super::Push;
 
-/// A batch whose records a chain takes one by one.
+/// A batch whose records can be pushed into an operator chain.
 pub trait Feed: Rows {
-    /// A record.
+    /// The type of the records.
     type Item: 'static;
 
-    /// Pushes all records.
+    /// Pushes all records into `chain`, in order.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     fn feed<P: Push<Self::Item>>(self, chain: &mut P) -> OperatorResult<()>;
 }
 

@@ -1,6 +1,6 @@
-//! A chain as one operator of the runtime.
+//! Adapts an operator chain to a single runtime operator.
 //!
-//! Invariant: what has left the chain is emitted before the call that caused it returns.
+//! Invariant: the chain's output is emitted before the call that produced it returns.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::{Feed, Push, Running};
 use crate::metrics;
 
-/// A started chain as an operator of the runtime.
+/// Adapts a running operator chain to a single runtime operator.
 pub struct Fused<R>(R);
 
 impl<R: Running> Fused<R>

@@ -1,7 +1,8 @@
-//! An operator and the chain behind it.
+//! One link of an operator chain: an operator and its downstream operators.
 //!
-//! Invariants: an operator has dealt with what it is told, and pushed what comes of it, before those behind it are told. A logic is of one subtask: when the
-//! chain goes on as another, each stage makes a new one, which takes over the keyed state that stays.
+//! Invariants: an operator handles an event and pushes its output before downstream operators see the event.
+//! A logic belongs to one subtask: when the chain is reassigned to another, each stage creates a new logic,
+//! which takes over the retained keyed state.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::{Logic, OperatorMeta, Push, Running, Stage};
 use crate::state::UnclaimedStates;
 
-/// A stage with its logic, and what follows it.
+/// A stage, its logic, and the rest of the chain.
 pub struct Linked<S: Stage<I>, N, I> {
     pub(super) meta: OperatorMeta,
     pub(super) stage: S,

@@ -1,6 +1,7 @@
-//! One operator: what it is called, what it is made from, and what it does.
+//! The parts of a chained operator: its metadata, its description ([`Stage`]) and its instance ([`Logic`]).
 //!
-//! Invariant: a [`Logic`] is made, used and dropped in one subtask; a [`Stage`] holds nothing of any.
+//! Invariant: a [`Logic`] is created, used and dropped in one subtask. A [`Stage`] holds no data of any
+//! subtask.
 
 use std::sync::Arc;
 
@@ -14,31 +15,31 @@ use streamkeeper_dataflow::time::Timestamp;
 use super::Push;
 use crate::Data;
 
-/// Name and id of an operator.
+/// The name and uid of an operator.
 #[derive(Debug, Clone)]
 pub struct OperatorMeta {
-    /// Shown to people: Flink's name of the operator, or the user's.
+    /// The display name: Flink's name for the operator, unless the user sets one.
     pub name: String,
-    /// What kind of operator it is; a generated uid depends on it.
+    /// The kind of operator. Generated uids depend on it.
     pub kind: &'static str,
-    /// The user's uid, or a generated one when the chain has been closed.
+    /// The user's uid, or a generated one once the chain is complete.
     pub uid: Option<String>,
 }
 
 impl OperatorMeta {
-    /// An operator without a name and uid of its own.
+    /// Creates the metadata of an operator with the default name and no uid.
     pub fn new(kind: &'static str) -> Self {
         Self { name: kind.to_owned(), kind, uid: None }
     }
 }
 
-/// An operator at work: takes records of `I`, pushes records of `Out` to what follows.
+/// An operator instance in one subtask. It receives records of type `I`, and pushes its output downstream.
 ///
-/// The methods are those of [`Operator`](streamkeeper_dataflow::operator::Operator), a record at a time.
+/// The methods mirror [`Operator`](streamkeeper_dataflow::operator::Operator), but work on single records.
 #[expect(missing_docs, reason = "described at `Operator`")]
 #[expect(clippy::missing_errors_doc, reason = "described at `Operator`")]
 pub trait Logic<I> {
-    /// What it emits.
+    /// The type of the output records.
     type Out;
 
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
@@ -53,7 +54,8 @@ pub trait Logic<I> {
         next: &mut N,
     ) -> OperatorResult<()>;
 
-    /// A batch, of which a task's first operator is told whole: who keeps something by key finds all its keys at once.
+    /// Processes a batch. Only a task's first operator gets whole batches, so that a keyed operator can look
+    /// up all keys at once.
     #[inline]
     fn elements<N: Push<Self::Out>>(
         &mut self,
@@ -64,7 +66,7 @@ pub trait Logic<I> {
         values.zip(timestamps).try_for_each(|(value, timestamp)| self.element(value, timestamp, next))
     }
 
-    /// Returns the watermark to forward.
+    /// Processes a watermark, and returns the watermark to forward.
     fn watermark<N: Push<Self::Out>>(
         &mut self,
         watermark: Timestamp,
@@ -83,7 +85,7 @@ pub trait Logic<I> {
         Ok(())
     }
 
-    /// A batch, a watermark or a timer has been dealt with: what was gathered on the way can be passed on.
+    /// Called after each batch, watermark or timer, to flush buffered output.
     fn end_step<N: Push<Self::Out>>(&mut self, next: &mut N) -> OperatorResult<()> {
         let _ = next;
         Ok(())
@@ -119,9 +121,10 @@ pub trait Logic<I> {
         Ok(())
     }
 
-    /// Opens a new logic as the subtask that `context` tells of, with the keyed state that stays of `before`: see
-    /// [`Operator::reassign`](streamkeeper_dataflow::operator::Operator::reassign). All else is as after `open`, since the logic is new.
-    /// Whoever has keyed state has to take it over, since `context.restored` is without it.
+    /// Opens a new logic for the subtask in `context`, taking over the retained keyed state of `before`; see
+    /// [`Operator::reassign`](streamkeeper_dataflow::operator::Operator::reassign). Everything else is as
+    /// after `open`. A logic with keyed state must implement this, because `context.restored` omits the
+    /// retained state.
     fn reassign(&mut self, before: Self, context: &OperatorContext) -> OperatorResult<()>
     where
         Self: Sized,
@@ -141,13 +144,13 @@ pub trait Logic<I> {
     }
 }
 
-/// The description of an operator: what every subtask's [`Logic`] is made from.
+/// The description of an operator, from which each subtask creates its [`Logic`].
 pub trait Stage<I>: Clone + Send + Sync + 'static {
-    /// What the operator emits.
+    /// The type of the output records.
     type Out: Data;
-    /// The operator at work.
+    /// The operator instance of one subtask.
     type Logic: Logic<I, Out = Self::Out> + 'static;
 
-    /// An operator for one subtask.
+    /// Creates the operator instance for one subtask.
     fn logic(&self) -> Self::Logic;
 }

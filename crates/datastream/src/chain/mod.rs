@@ -1,8 +1,9 @@
-//! Chains: the operators of one task, composed at compile time into one call tree.
+//! Operator chains: the operators of one task, composed at compile time.
 //!
-//! A [`Stage`] describes an operator; its [`Logic`] is the operator at work in one subtask. A [`Pipeline`] is where a task's
-//! records come from ([`Begin`]) and the stages behind it; it can be started in any subtask. Started, stage n holds stage n+1, and a record is pushed through all
-//! of them by direct calls, which the compiler inlines. Only whole batches cross the task's boundary.
+//! A [`Stage`] describes an operator, and its [`Logic`] is the instance in one subtask. A [`Pipeline`] is a
+//! task's input ([`Begin`]) and its stages, and can be started in any subtask. In a running chain each
+//! operator owns the next one, so a record passes through direct calls that the compiler inlines. Only whole
+//! batches cross task boundaries.
 mod boxed;
 mod emit;
 mod feed;

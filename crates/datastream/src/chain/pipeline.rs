@@ -1,6 +1,6 @@
-//! A task in the making.
+//! Pipelines: the input and the operators of a task that is being defined.
 //!
-//! Invariant: a pipeline is but a description; it can be started any number of times, in any subtask.
+//! Invariant: a pipeline is only a description. It can be started any number of times, in any subtask.
 
 use std::marker::PhantomData;
 
@@ -17,18 +17,18 @@ use crate::watermark::{
     AssignTimestampsAndWatermarks, TimestampAssigner, WatermarkGenerator, WatermarkStrategy,
 };
 
-/// Operators of the runtime behind a chain: a sink.
+/// The runtime operators that follow a chain, such as a sink.
 pub type Rest<O> = Vec<OperatorNode<Records<O>, Records<O>>>;
 
-/// Where the records of a task come from.
+/// The input of a task: a source, or upstream tasks.
 pub trait Begin: Clone + Send + Sync + 'static {
-    /// What the task takes at once.
+    /// The type of the input batches.
     type Batch: Feed;
 
-    /// Number of subtasks.
+    /// Returns the number of subtasks.
     fn parallelism(&self) -> usize;
 
-    /// Uids of what comes before: generated uids depend on them.
+    /// Returns the uids of the upstream operators. Generated uids depend on them.
     fn parents(&self) -> Vec<String>;
 
     /// Adds the task of `pipeline`, followed by `rest`, to the graph.
@@ -42,47 +42,48 @@ pub trait Begin: Clone + Send + Sync + 'static {
 /// A record of a task's input.
 pub(crate) type Item<B> = <<B as Begin>::Batch as Feed>::Item;
 
-/// A task in the making: where its records come from, and its operators so far.
+/// The input and the operators of a task that is being defined. A function that accepts any stream takes a
+/// `DataStream<T, impl Pipeline<Out = T>>`.
 pub trait Pipeline: Clone + Send + Sync + 'static {
-    /// Where its records come from.
+    /// The input of the task.
     type Begin: Begin;
-    /// What its last operator emits.
+    /// The output type of the last operator.
     type Out: Data;
-    /// The chain, started, with `N` behind it.
+    /// The running chain, followed by `N`.
     type Running<N: Push<Self::Out>>: Push<Item<Self::Begin>, Last = N::Last>;
-    /// What an operator at a parallelism of its own begins with, when it follows this one.
+    /// The pipeline to which an operator with its own parallelism is appended.
     type Cut: Pipeline<Out = Self::Out>;
-    /// The task with event times and watermarks by a strategy: the source's own where it is but a source, one more stage
-    /// elsewhere.
+    /// The pipeline with a watermark strategy. A bare source applies the strategy itself; any other pipeline
+    /// gets one more stage.
     type Watermarked<G: WatermarkGenerator<Self::Out>, A: TimestampAssigner<Self::Out>>: Pipeline<
         Out = Self::Out,
     >;
-    /// It is but a source.
+    /// Whether the pipeline is a source without operators.
     const IS_SOURCE: bool = false;
 
-    /// Where its records come from.
+    /// Returns the input of the task.
     fn begin(&self) -> &Self::Begin;
 
     /// Starts the chain in one subtask.
     fn start<N: Push<Self::Out>>(&self, next: N) -> Self::Running<N>;
 
-    /// Adds event times and watermarks.
+    /// Applies a watermark strategy.
     fn watermarked<G, A>(self, strategy: WatermarkStrategy<Self::Out, G, A>) -> Self::Watermarked<G, A>
     where
         G: WatermarkGenerator<Self::Out>,
         A: TimestampAssigner<Self::Out>;
 
-    /// Calls `visit` with each operator's name and id, in order.
+    /// Calls `visit` with each operator's name and uid, in order.
     fn visit(&mut self, visit: &mut dyn FnMut(&mut OperatorMeta));
 
-    /// Completes the task if it has operators: what is appended runs in `parallelism` subtasks.
+    /// Ends the task if it has operators, so that appended operators run with `parallelism`.
     fn cut(stream: DataStream<Self::Out, Self>, parallelism: usize) -> DataStream<Self::Out, Self::Cut>;
 }
 
-/// The kind of operators that give event times and watermarks.
+/// The kind of the operator that assigns timestamps and watermarks.
 pub(crate) const WATERMARKS: &str = "Timestamps/Watermarks";
 
-/// A pipeline, and one more stage.
+/// A pipeline followed by one more stage.
 #[derive(Clone)]
 pub struct Then<P, S> {
     pub(crate) pipeline: P,

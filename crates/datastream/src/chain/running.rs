@@ -1,6 +1,6 @@
-//! A started chain as those before it see it.
+//! The interface of a running operator chain.
 //!
-//! Invariant: what is told to a chain is told to all its operators, first to last.
+//! Invariant: an event reaches all operators of a chain, from first to last.
 
 use std::sync::Arc;
 
@@ -13,11 +13,11 @@ use streamkeeper_dataflow::source::Cut;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
-/// A started chain, whatever it takes. `Last` is what leaves it.
+/// A running operator chain, independent of its input type.
 #[expect(missing_docs, reason = "described at `Operator`")]
 #[expect(clippy::missing_errors_doc, reason = "described at `Operator`")]
 pub trait Running: 'static {
-    /// What the last stage emits.
+    /// The output type of the last stage.
     type Last;
 
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()>;
@@ -25,9 +25,9 @@ pub trait Running: 'static {
     fn next_processing_time(&self) -> Option<Timestamp>;
     fn processing_time(&mut self, now_ms: Timestamp) -> OperatorResult<()>;
     fn end_step(&mut self) -> OperatorResult<()>;
-    /// A watermark that a stage lets go, after the stages behind it have seen it.
+    /// Takes a watermark that a stage has generated, after the downstream stages have seen it.
     fn take_watermark(&mut self) -> OperatorResult<Option<Timestamp>>;
-    /// What was pushed so far leaves the chain before this watermark, what comes then behind it.
+    /// Inserts a watermark into the output, after the records pushed so far.
     fn cut(&mut self, watermark: Timestamp);
     fn on_idle(&mut self, idle: bool) -> Option<bool>;
     fn take_idle(&mut self) -> Option<bool>;
@@ -42,22 +42,22 @@ pub trait Running: 'static {
     fn reassign(&mut self, context: &OperatorContext) -> OperatorResult<()>;
     fn checkpoint_complete(&mut self, checkpoint: CheckpointId) -> OperatorResult<()>;
     fn finish(&mut self) -> OperatorResult<()>;
-    /// Takes what has left the chain, and the watermarks among it.
+    /// Takes the chain's output records, and the watermarks between them.
     fn take(&mut self) -> (Records<Self::Last>, Vec<Cut>);
 }
 
-/// A started chain that takes records of `I`.
+/// A running operator chain that accepts records of type `I`.
 pub trait Push<I>: Running {
-    /// Takes one record with its event time.
+    /// Processes one record with its timestamp.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     fn push(&mut self, value: I, timestamp: Timestamp) -> OperatorResult<()>;
 
-    /// Takes a batch of records with their event times.
+    /// Processes a batch of records with their timestamps.
     ///
     /// # Errors
-    /// Those of the operators: the first record that fails is the last.
+    /// Stops at the first error of an operator, and returns it.
     #[inline]
     fn push_all(
         &mut self,

@@ -1,4 +1,5 @@
-//! The records between a feeder thread and its reader: those not yet emitted, and those that a restart would emit again.
+//! The records between a feeder thread and its reader: those not yet emitted, and those that a restart would
+//! emit again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 /// How many records the feeder pulls ahead of the reader.
 pub(super) const MAX_READ_AHEAD: u64 = 8_192;
 
-/// The same while a channel is drained. Moving its backlog here quickly shows where that ends, however slow the job is.
+/// The read-ahead limit while a channel is drained. Buffering the backlog quickly finds its end, however slow
+/// the job is.
 const MAX_READ_AHEAD_WHILE_DRAINING: u64 = 1 << 20;
 
 /// How many emitted records are retained for a restart.
@@ -26,7 +28,7 @@ pub(crate) enum Retention {
     RequestCheckpoint,
 }
 
-/// How far a stop with a savepoint is.
+/// The progress of a stop with a savepoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stop {
     NotRequested,

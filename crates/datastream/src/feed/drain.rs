@@ -1,9 +1,11 @@
 //! Drains a channel before its job stops with a savepoint.
 //!
-//! The channel is an opaque blocking iterator, so it counts as empty when the feeder thread is blocked in it. On Linux the kernel tells a blocked
-//! thread from one that only waits for a CPU; elsewhere the time without a record decides.
+//! The channel is an opaque blocking iterator, so it counts as empty when the feeder thread is blocked in it.
+//! On Linux the kernel tells a blocked thread from one that only waits for a CPU; elsewhere the time without
+//! a record decides.
 //!
-//! Invariant: the savepoint covers every record that was sent before the stop, or the stop fails. Records that arrive later are reported as lost.
+//! Invariant: the savepoint covers every record that was sent before the stop, or the stop fails. Records
+//! that arrive later are reported as lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A feeder that is blocked for this long has an empty channel, not a slow iterator adapter.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
-/// If records still arrive after this long, a sender is active, and any moment at which the channel is empty ends the drain.
+/// If records still arrive after this long, a sender is active, and any moment at which the channel is empty
+/// ends the drain.
 const ACTIVE_SENDER_PERIOD: Duration = Duration::from_secs(1);
 
 /// The stop fails if the channel is never empty for this long.
@@ -31,7 +34,7 @@ const EMPTY_TIMEOUT: Duration = Duration::from_secs(30);
 const SENT_TOO_LATE: &str =
     "records were sent to the job's channel during or after JobHandle::stop; stop the senders before the job";
 
-/// What can be observed of a feeder thread. It outlives the job.
+/// The observable status of a feeder thread. It outlives the job.
 #[derive(Default)]
 pub(super) struct Feeder {
     /// Incremented before and after each pull, so it is odd while the thread is in the iterator.

@@ -1,9 +1,11 @@
 //! Sources over the program's own iterators, channels and `Stream`s.
 //!
-//! A feeder thread pulls records into a [`buffer`], from which the [`reader`] emits them. The input cannot be replayed, so the buffer retains them
-//! until a checkpoint completes. Before a stop, a channel is [drained](drain).
+//! A feeder thread pulls records into a [`buffer`], from which the [`reader`] emits them. The input cannot be
+//! replayed, so the buffer retains them until a checkpoint completes. Before a stop, a channel is
+//! [drained](drain).
 //!
-//! Invariant: each record has a position, counted from the first. The reader emits each position once per attempt, or fails.
+//! Invariant: each record has a position, counted from the first. The reader emits each position once per
+//! attempt, or fails.
 
 mod buffer;
 mod drain;

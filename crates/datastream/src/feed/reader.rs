@@ -1,6 +1,7 @@
 //! Emits the records of a feed.
 //!
-//! Invariant: if the job can restart, the reader pauses rather than emit more records since the last checkpoint than the buffer retains.
+//! Invariant: if the job can restart, the reader pauses rather than emit more records since the last
+//! checkpoint than the buffer retains.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

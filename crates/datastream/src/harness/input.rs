@@ -1,4 +1,4 @@
-//! From a piece of a job to its operators in a harness, and what goes into them: records of one type, or of two.
+//! Builds a test harness from a job fragment, and feeds its one or two inputs.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::parallelism::Parallelism;
 use crate::source::CollectionSource;
 use crate::stream::DataStream;
 
-/// The hash of the key of a batch of one record; `None` when it may go to any subtask.
+/// Returns the key hash of a single-record batch, or `None` if the input is not keyed.
 pub(super) type Route<B> = Arc<dyn Fn(&B) -> OperatorResult<Option<u64>>>;
 
-/// What a harness is made of.
+/// The operators and input routing of a harness.
 pub(super) struct Harnessed<B, O> {
     pub(super) uid: String,
     pub(super) factory: OperatorFactory<B, Records<O>>,
@@ -89,10 +89,11 @@ fn one<T>(value: T, timestamp: Timestamp) -> Records<T> {
 }
 
 impl<I: Data + Sync, O: Data> OperatorHarness<Records<I>, O> {
-    /// A harness for the operators that `job` puts behind a stream, as subtask 0 of 1, at processing time 0.
+    /// Creates a harness for the operators that `job` applies to a stream. It runs as subtask 0 of 1, at
+    /// processing time 0.
     ///
     /// # Errors
-    /// When they are not those of one task, or cannot be opened.
+    /// Fails if the operators do not form a single task, or cannot be opened.
     pub fn new<P>(job: impl FnOnce(DataStream<I>) -> DataStream<O, P>) -> Result<Self, Error>
     where
         P: Pipeline<Begin = FromPorts<I>, Out = O>,
@@ -110,37 +111,38 @@ impl<I: Data + Sync, O: Data> OperatorHarness<Records<I>, O> {
         )
     }
 
-    /// Gives a record to the operators.
+    /// Processes one record with the given event time.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn push(&mut self, value: I, timestamp: Timestamp) -> Result<(), Error> {
         self.batch(0, one(value, timestamp))
     }
 
-    /// Gives records with their event times to the operators, as one batch.
+    /// Processes records with their event times, as one batch.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn push_all(&mut self, records: impl IntoIterator<Item = (I, Timestamp)>) -> Result<(), Error> {
         let (values, timestamps) = records.into_iter().unzip();
         self.batch(0, Records { values, timestamps })
     }
 
-    /// Whether a record with this key would be sent to this subtask.
+    /// Returns whether this record would be routed to this subtask.
     ///
     /// # Errors
-    /// When its key cannot be found.
+    /// Fails if the record's key cannot be computed.
     pub fn takes(&self, value: &I) -> Result<bool, Error> {
         self.routes(&one(value.clone(), 0))
     }
 }
 
 impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>, Records<B>>, O> {
-    /// A harness for the operators that `job` puts behind two streams, as subtask 0 of 1, at processing time 0.
+    /// Creates a harness for the operators that `job` applies to two streams. It runs as subtask 0 of 1, at
+    /// processing time 0.
     ///
     /// # Errors
-    /// When they are not those of one task, or cannot be opened.
+    /// Fails if the operators do not form a single task, or cannot be opened.
     pub fn two_inputs<P>(
         job: impl FnOnce(DataStream<A>, DataStream<B>) -> DataStream<O, P>,
     ) -> Result<Self, Error>
@@ -165,50 +167,50 @@ impl<A: Data + Sync, B: Data + Sync, O: Data> OperatorHarness<Either<Records<A>,
         )
     }
 
-    /// Gives a record to the first input.
+    /// Processes one record on the first input.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn push_first(&mut self, value: A, timestamp: Timestamp) -> Result<(), Error> {
         self.batch(0, Either::First(one(value, timestamp)))
     }
 
-    /// Gives a record to the second input.
+    /// Processes one record on the second input.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn push_second(&mut self, value: B, timestamp: Timestamp) -> Result<(), Error> {
         self.batch(1, Either::Second(one(value, timestamp)))
     }
 
-    /// Advances event time on the first input. The smaller of both counts.
+    /// Advances the watermark of the first input. The operator's watermark is the minimum of both inputs.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn watermark_first(&mut self, watermark: Timestamp) -> Result<(), Error> {
         self.input_watermark(0, watermark)
     }
 
-    /// Advances event time on the second input.
+    /// Advances the watermark of the second input. The operator's watermark is the minimum of both inputs.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn watermark_second(&mut self, watermark: Timestamp) -> Result<(), Error> {
         self.input_watermark(1, watermark)
     }
 
-    /// Whether a record of the first input would be sent to this subtask.
+    /// Returns whether this record of the first input would be routed to this subtask.
     ///
     /// # Errors
-    /// When its key cannot be found.
+    /// Fails if the record's key cannot be computed.
     pub fn takes_first(&self, value: &A) -> Result<bool, Error> {
         self.routes(&Either::First(one(value.clone(), 0)))
     }
 
-    /// Whether a record of the second input would be sent to this subtask.
+    /// Returns whether this record of the second input would be routed to this subtask.
     ///
     /// # Errors
-    /// When its key cannot be found.
+    /// Fails if the record's key cannot be computed.
     pub fn takes_second(&self, value: &B) -> Result<bool, Error> {
         self.routes(&Either::Second(one(value.clone(), 0)))
     }

@@ -1,8 +1,8 @@
-//! Operators without a job: for tests.
+//! A test harness that runs operators without a job.
 //!
-//! An [`OperatorHarness`] has one subtask of a chain of operators, and does to it what a task would: it gives it records,
-//! watermarks and processing time, one call after the other, on the caller's thread. Nothing happens by itself, so a test is
-//! the same each time.
+//! An [`OperatorHarness`] drives one subtask of an operator chain as a task would, with records, watermarks
+//! and processing time. It runs on the caller's thread and does nothing between calls, so tests are
+//! deterministic.
 mod input;
 mod output;
 mod snapshot;
@@ -30,8 +30,9 @@ use crate::error::Error;
 use crate::side::OutputTag;
 use crate::{Data, chain::Feed};
 
-/// One subtask of a chain of operators, in the hands of a test: Flink's `OneInputStreamOperatorTestHarness`,
-/// `KeyedOneInputStreamOperatorTestHarness` and `TwoInputStreamOperatorTestHarness` in one.
+/// A test harness for one subtask of an operator chain. It combines Flink's
+/// `OneInputStreamOperatorTestHarness`, `KeyedOneInputStreamOperatorTestHarness` and
+/// `TwoInputStreamOperatorTestHarness`.
 ///
 /// ```
 /// use streamkeeper_datastream::{Collector, DataStream, KeyedContext, KeyedProcessFunction, OpenContext, OperatorHarness, Result, TimeDomain};
@@ -81,7 +82,7 @@ use crate::{Data, chain::Feed};
 /// # Ok::<(), streamkeeper_datastream::Error>(())
 /// ```
 ///
-/// All methods that run the operator fail with what it says when it fails.
+/// Every method that runs the operators returns their error if they fail.
 pub struct OperatorHarness<B, O> {
     factory: OperatorFactory<B, Records<O>>,
     uid: String,
@@ -125,10 +126,10 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         })
     }
 
-    /// Another subtask of the same operators, which goes on from a snapshot, at the same processing time.
+    /// Creates another subtask of the same operators, restored from a snapshot, at the same processing time.
     ///
     /// # Errors
-    /// When the state does not fit the operators, or there is no such subtask.
+    /// Fails if the state is incompatible with the operators, or the subtask index is out of range.
     pub fn restore(
         &self,
         snapshot: &HarnessSnapshot,
@@ -150,19 +151,20 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         )
     }
 
-    /// Another subtask of the same operators, without any state.
+    /// Creates another subtask of the same operators, with empty state.
     ///
     /// # Errors
-    /// When it cannot be opened, or there is no such subtask.
+    /// Fails if the operators cannot be opened, or the subtask index is out of range.
     pub fn subtask(&self, subtask: usize, parallelism: usize) -> Result<Self, Error> {
         self.restore(&HarnessSnapshot::default(), subtask, parallelism)
     }
 
-    /// Goes on as another subtask, as a task does that is reassigned: keeps the state of the key groups that it has now and will
-    /// have then, and takes the rest from `snapshot`, which is of all subtasks and was taken just now.
+    /// Turns this harness into another subtask, as in-place rescaling does. It retains the key groups that it
+    /// owns both before and after, and restores the others from `snapshot`, which must be a current snapshot
+    /// of all subtasks.
     ///
     /// # Errors
-    /// As for [`OperatorHarness::restore`].
+    /// Fails if the state is incompatible with the operators, or the subtask index is out of range.
     pub fn reassign(
         &mut self,
         snapshot: &HarnessSnapshot,
@@ -187,7 +189,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
     /// Captures the state, as a checkpoint does.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn snapshot(&mut self) -> Result<HarnessSnapshot, Error> {
         self.operator.flush(&mut self.recorder)?;
         self.checkpoint += 1;
@@ -202,19 +204,19 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         Ok(HarnessSnapshot { checkpoint: self.checkpoint, config: self.context.config.clone(), segments })
     }
 
-    /// Puts a configuration into force, as a barrier does that brings one; snapshots from here on hold it.
+    /// Applies a live configuration, as a checkpoint barrier does. Later snapshots contain it.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn set_config(&mut self, config: ConfigSnapshot) -> Result<(), Error> {
         self.context.config = Arc::new(config);
         Ok(self.operator.on_config(&self.context.config)?)
     }
 
-    /// The latest snapshot is durable.
+    /// Notifies the operators that the latest checkpoint is complete.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn checkpoint_complete(&mut self) -> Result<(), Error> {
         Ok(self.operator.on_checkpoint_complete(self.checkpoint)?)
     }
@@ -246,25 +248,25 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         Ok(())
     }
 
-    /// Advances event time on all inputs.
+    /// Advances the watermark of all inputs.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn watermark(&mut self, watermark: Timestamp) -> Result<(), Error> {
         (0..self.inputs.len()).try_for_each(|input| self.input_watermark(input, watermark))
     }
 
-    /// Tells the operators that all inputs are idle, or one is active again.
+    /// Marks all inputs as idle, or as active again.
     pub fn idle(&mut self, idle: bool) {
         if let Some(idle) = self.operator.on_idle(idle) {
             self.recorder.idle(idle);
         }
     }
 
-    /// Sets the clock, and lets happen what is due.
+    /// Sets the processing time, and fires the timers that are due.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn set_processing_time(&mut self, now_ms: Timestamp) -> Result<(), Error> {
         self.clock.set(now_ms);
         self.run_due()
@@ -279,25 +281,26 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         Ok(())
     }
 
-    /// The earliest processing time at which something is due.
+    /// Returns the time of the earliest processing-time timer.
     pub fn next_processing_time(&self) -> Option<Timestamp> {
         self.operator.next_processing_time()
     }
 
-    /// The clock's time.
+    /// Returns the current processing time.
     pub fn processing_time(&self) -> Timestamp {
         self.clock.now_ms()
     }
 
-    /// Whether the operators take more input now: false while they have as much in flight as they may.
+    /// Returns whether the operators accept more input. It is `false` while an async operator is at capacity.
     pub fn wants_input(&self) -> bool {
         self.operator.wants_input()
     }
 
-    /// Waits until nothing is in flight, for operators that wait for other threads. The clock stands still meanwhile.
+    /// Waits until no async calls are in flight. Processing time does not advance meanwhile.
     ///
     /// # Errors
-    /// Those of the operators; [`Error::InvalidJob`] when something is in flight after `timeout`.
+    /// Returns the error of an operator that fails, or [`Error::InvalidJob`] if calls are still in flight
+    /// after `timeout`.
     pub fn drain(&mut self, timeout: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + timeout;
         loop {
@@ -313,32 +316,32 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
         }
     }
 
-    /// Ends the input: the last watermark, and what the operators do at the end.
+    /// Ends the input: sends the final watermark, and finishes the operators.
     ///
     /// # Errors
-    /// Those of the operators.
+    /// Returns the error of an operator that fails.
     pub fn finish(&mut self) -> Result<(), Error> {
         self.watermark(MAX_WATERMARK)?;
         Ok(self.operator.finish(&mut self.recorder)?)
     }
 
-    /// Takes what came out so far: records, watermarks and idleness, in order.
+    /// Takes the output so far: records, watermarks and idleness changes, in order.
     pub fn take_output(&mut self) -> Vec<HarnessOutput<O>> {
         self.recorder.take()
     }
 
-    /// Takes the records that came out so far, with their event times, and drops the rest.
+    /// Takes the output records so far, with their event times, and discards the other output.
     pub fn take_records(&mut self) -> Vec<(O, Timestamp)> {
         self.take_output().into_iter().filter_map(HarnessOutput::into_record).collect()
     }
 
-    /// Takes what came out at a side output so far, with the event times.
+    /// Takes the records of a side output so far, with their event times.
     pub fn take_side_output<X: Data>(&mut self, tag: &OutputTag<X>) -> Vec<(X, Timestamp)> {
         let Some(output) = self.context.side_outputs.get::<Records<X>>(tag.id()) else { return Vec::new() };
         output.take().into_iter().flat_map(|batch| batch.values.into_iter().zip(batch.timestamps)).collect()
     }
 
-    /// The watermark that went out last; [`MIN_WATERMARK`] before the first.
+    /// Returns the last emitted watermark, or [`MIN_WATERMARK`] if there is none.
     pub fn output_watermark(&self) -> Timestamp {
         self.recorder.last_watermark()
     }

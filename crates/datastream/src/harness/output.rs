@@ -1,25 +1,25 @@
-//! What came out of a harness's operators.
+//! The recorded output of a test harness.
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::operator::Output;
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 
-/// Something that came out.
+/// An element that the operators of a test harness emitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HarnessOutput<O> {
     /// A record with its event time.
     Record(O, Timestamp),
-    /// Event time has advanced.
+    /// A watermark.
     Watermark(Timestamp),
-    /// The operators hold nobody's watermark back.
+    /// The output became idle, so it no longer holds back downstream watermarks.
     Idle,
-    /// They do again.
+    /// The output became active again.
     Active,
 }
 
 impl<O> HarnessOutput<O> {
-    /// The record with its event time, if it is one.
+    /// Returns the record and its event time, or `None` for any other element.
     pub fn into_record(self) -> Option<(O, Timestamp)> {
         match self {
             Self::Record(value, timestamp) => Some((value, timestamp)),
@@ -28,7 +28,7 @@ impl<O> HarnessOutput<O> {
     }
 }
 
-/// Keeps what comes out, in order.
+/// Records the output, in order.
 pub(super) struct Recorder<O> {
     output: Vec<HarnessOutput<O>>,
     watermark: Timestamp,

@@ -1,4 +1,4 @@
-//! What a harness's operators keep.
+//! State snapshots of a test harness.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::state::StateSegment;
 
-/// The state of operators at one time, of one subtask or of several.
+/// A snapshot of the operators' state in one or more subtasks.
 #[derive(Debug, Clone, Default)]
 pub struct HarnessSnapshot {
     pub(super) checkpoint: CheckpointId,
@@ -16,7 +16,7 @@ pub struct HarnessSnapshot {
 }
 
 impl HarnessSnapshot {
-    /// The state of all subtasks of an operator as one.
+    /// Merges the snapshots of several subtasks, to test rescaling.
     pub fn merge(snapshots: impl IntoIterator<Item = Self>) -> Self {
         let mut merged = Self::default();
         for snapshot in snapshots {
@@ -29,12 +29,12 @@ impl HarnessSnapshot {
         merged
     }
 
-    /// Nothing is kept.
+    /// Returns whether the snapshot contains no state.
     pub fn is_empty(&self) -> bool {
         self.segments.iter().all(|segment| segment.frames.is_empty())
     }
 
-    /// Number of bytes that a checkpoint would hold of it.
+    /// Returns the size of the state in a checkpoint, in bytes.
     pub fn num_bytes(&self) -> usize {
         self.segments.iter().flat_map(|segment| &segment.frames).map(|(_, bytes)| bytes.len()).sum()
     }

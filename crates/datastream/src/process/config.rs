@@ -1,6 +1,7 @@
-//! The job's configuration as a subtask's functions see it.
+//! Typed access to the job's live configuration from a subtask.
 //!
-//! Invariant: what is given is of the snapshot in force, and each of its documents is deserialised at most once per type.
+//! Invariant: values come from the active snapshot, and each of its documents is deserialized at most once
+//! per type.
 
 use std::any::Any;
 use std::ops::Deref;
@@ -12,7 +13,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use streamkeeper_dataflow::notice;
 
-/// A revision of a configuration document, as a `T`: it dereferences to that. A clone is the same value.
+/// A revision of a live configuration document. It dereferences to `T`, and clones share the value.
 #[derive(Debug)]
 pub struct Config<T> {
     revision: u64,
@@ -20,7 +21,7 @@ pub struct Config<T> {
 }
 
 impl<T> Config<T> {
-    /// Number of the revision, from 1.
+    /// Returns the revision number, counted from 1.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -47,7 +48,7 @@ impl<T> Deref for Config<T> {
     }
 }
 
-/// What is in force in a subtask.
+/// The active configuration of a subtask, with a cache of deserialized documents.
 #[derive(Default)]
 pub(crate) struct LiveConfig {
     snapshot: Arc<ConfigSnapshot>,

@@ -1,6 +1,6 @@
-//! What a function may ask and do, and what its operator keeps for that.
+//! The context of a process function, and the per-subtask data behind it.
 //!
-//! Invariant: a context lives as long as the record or timer at hand, and has its event time.
+//! Invariant: a context is valid for one record or timer, and has its timestamp.
 
 use std::sync::Arc;
 
@@ -14,16 +14,16 @@ use super::config::{Config, LiveConfig};
 use crate::Data;
 use crate::side::{OutputTag, Sides};
 
-/// Which subtask a function runs in.
+/// Information about the subtask in which a function runs.
 #[derive(Debug, Clone)]
 pub struct TaskInfo {
     /// The operator's name.
     pub name: String,
-    /// Index of this subtask, from 0.
+    /// The index of this subtask, counted from 0.
     pub subtask: usize,
-    /// Number of subtasks.
+    /// The number of subtasks of the operator.
     pub parallelism: usize,
-    /// How often this subtask was started before.
+    /// The attempt number: how often this subtask was started before.
     pub attempt: u32,
     config: Arc<ConfigSnapshot>,
 }
@@ -39,17 +39,19 @@ impl TaskInfo {
         }
     }
 
-    /// The job's configuration document `document` that is in force at the start, as a `T`; later ones come by
-    /// [`ProcessContext::config`]. `None`: as there.
+    /// Returns the revision of a live configuration document that is active when the subtask starts, or
+    /// `None` if the document does not exist or was not declared. [`ProcessContext::config`] returns later
+    /// revisions.
     ///
     /// # Errors
-    /// As for [`ProcessContext::config`].
+    /// Fails if the document cannot be deserialized as a `T`.
     pub fn config<T: DeserializeOwned + 'static>(&self, document: &str) -> OperatorResult<Option<Config<T>>> {
         Config::read(&self.config, document)
     }
 }
 
-/// What a function may ask while it handles a record.
+/// The context of a process function: timestamp, watermark, processing time, live configuration and side
+/// outputs.
 pub struct ProcessContext<'a> {
     pub(crate) timestamp: Timestamp,
     pub(crate) watermark: Timestamp,
@@ -59,29 +61,31 @@ pub struct ProcessContext<'a> {
 }
 
 impl ProcessContext<'_> {
-    /// The record's event time, in milliseconds; `None` when it has none.
+    /// Returns the record's event time in milliseconds, or `None` if it has none.
     pub fn timestamp(&self) -> Option<Timestamp> {
         Some(self.timestamp).filter(|timestamp| *timestamp != Timestamp::MIN)
     }
 
-    /// The operator's watermark.
+    /// Returns the operator's current watermark.
     pub fn current_watermark(&self) -> Timestamp {
         self.watermark
     }
 
-    /// Processing time now, in milliseconds.
+    /// Returns the current processing time, in milliseconds.
     pub fn current_processing_time(&self) -> Timestamp {
         self.clock.now_ms()
     }
 
-    /// The job's configuration document `document` in force, as a `T`. It changes at barriers only, so all records between two
-    /// checkpoints are handled under the same revision. `None` while there is no such document, or when it is none of
+    /// Returns the active revision of a live configuration document. It changes only at checkpoint barriers,
+    /// so all records between two checkpoints see the same revision. Returns `None` if the document does not
+    /// exist, or was not declared with
     /// [`StreamExecutionEnvironment::config_documents`](crate::StreamExecutionEnvironment::config_documents).
     ///
-    /// Asking for each record is cheap: a revision is deserialised once in each subtask.
+    /// A call per record is cheap, because each subtask deserializes a revision once.
     ///
     /// # Errors
-    /// When the document does not fit the type: it says where, and fails the job.
+    /// Fails if the document cannot be deserialized as a `T`. The error names the location, and fails the
+    /// job.
     ///
     /// ```
     /// use streamkeeper_datastream::{Collector, ProcessContext, ProcessFunction, Result};
@@ -111,11 +115,11 @@ impl ProcessContext<'_> {
         self.config.get(document)
     }
 
-    /// As [`ProcessContext::config`], but a document that does not fit the type changes nothing: the last revision that did stays in force, and
-    /// the job says so once. The first one has to fit.
+    /// Returns a live configuration document like [`ProcessContext::config`], but ignores a revision that
+    /// cannot be deserialized: the last valid revision stays active, and a warning is logged once.
     ///
     /// # Errors
-    /// When no revision has fitted yet.
+    /// Fails if there has been no valid revision yet.
     pub fn config_or_last_valid<T: DeserializeOwned + 'static>(
         &mut self,
         document: &str,
@@ -123,13 +127,13 @@ impl ProcessContext<'_> {
         self.config.get_valid(document)
     }
 
-    /// Emits a record to a side output, with the event time of the record or timer at hand.
+    /// Emits a record to a side output, with the timestamp of the current record or timer.
     pub fn output<X: Data>(&mut self, tag: &OutputTag<X>, value: X) {
         self.sides.output(tag, value, self.timestamp);
     }
 }
 
-/// What surrounds a function in its subtask.
+/// The per-subtask data from which a function's context is built.
 pub(crate) struct Runtime {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) watermark: Timestamp,

@@ -1,6 +1,7 @@
-//! Functions without keyed state.
+//! `ProcessFunction` and its operator.
 //!
-//! Invariant: `initialize_state` and `open` come once, before the first record; `snapshot_state` comes between records.
+//! Invariant: `initialize_state` and `open` are called once, before the first record. `snapshot_state` is
+//! called between records.
 
 use std::sync::Arc;
 
@@ -18,9 +19,10 @@ use crate::collector::Collector;
 use crate::error::{Result, operator_error};
 use crate::state::{OperatorStateReader, OperatorStateWriter};
 
-/// A function of one record, without keyed state.
+/// Processes a stream one record at a time, without keyed state.
 ///
-/// What it keeps in its own fields is lost in a failure, unless it writes it to each checkpoint: Flink's `CheckpointedFunction`.
+/// The function's fields are lost on a failure, unless `snapshot_state` writes them to each checkpoint, as
+/// with Flink's `CheckpointedFunction`.
 ///
 /// ```
 /// use streamkeeper_datastream::state::{OperatorStateReader, OperatorStateWriter};
@@ -63,22 +65,22 @@ use crate::state::{OperatorStateReader, OperatorStateWriter};
     note = "a function with timers or state for each key is a `KeyedProcessFunction`: the stream needs `key_by` before `process`"
 )]
 pub trait ProcessFunction<I>: Clone + Send + Sync + 'static {
-    /// What it emits.
+    /// The type of the output records.
     type Out: Data;
 
-    /// Takes what a checkpoint has for the function. Called once in each subtask, before `open`.
+    /// Restores the function's operator state. Called once in each subtask, before `open`.
     ///
     /// # Errors
-    /// Those of the reader, or any, to fail the task.
+    /// Any error fails the task.
     fn initialize_state(&mut self, state: &OperatorStateReader<'_>) -> Result {
         let _ = state;
         Ok(())
     }
 
-    /// Writes what a checkpoint is to keep of the function.
+    /// Writes the function's operator state to a checkpoint.
     ///
     /// # Errors
-    /// Those of the writer, or any, to fail the task.
+    /// Any error fails the task.
     fn snapshot_state(&mut self, state: &mut OperatorStateWriter) -> Result {
         let _ = state;
         Ok(())
@@ -87,16 +89,16 @@ pub trait ProcessFunction<I>: Clone + Send + Sync + 'static {
     /// Called once in each subtask, before the first record.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn open(&mut self, info: &TaskInfo) -> Result {
         let _ = info;
         Ok(())
     }
 
-    /// Handles a record.
+    /// Processes a record.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element(
         &mut self,
         value: I,
@@ -109,7 +111,7 @@ pub trait ProcessFunction<I>: Clone + Send + Sync + 'static {
 #[derive(Clone)]
 pub struct Process<F>(pub(crate) F);
 
-/// A [`ProcessFunction`] at work.
+/// The operator that runs one [`ProcessFunction`] in a subtask.
 pub struct ProcessLogic<F, O> {
     function: F,
     runtime: Runtime,

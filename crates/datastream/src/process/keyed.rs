@@ -1,6 +1,6 @@
-//! Functions with state and timers for each key.
+//! `KeyedProcessFunction` and its operator.
 //!
-//! Invariant: while the function is called, its states are those of the key of the record or timer at hand.
+//! Invariant: during a call of the function, its state is scoped to the key of the current record or timer.
 
 use std::sync::Arc;
 
@@ -19,27 +19,28 @@ use crate::error::{Result, operator_error};
 use crate::key::CurrentKey;
 use crate::state::{FOUND_AT_ONCE, Found, StateBackend, TimeDomain};
 
-/// A function of one record and what it keeps for the record's key. `State` holds the states that `open` declared.
+/// Processes a keyed stream one record at a time, with keyed state and timers. `open` declares the states,
+/// and the other methods receive their handles.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a `KeyedProcessFunction` of records of type `{I}` with keys of type `{K}`",
     label = "cannot process `{I}` by `{K}`"
 )]
 pub trait KeyedProcessFunction<K, I>: Clone + Send + Sync + 'static {
-    /// What it emits.
+    /// The type of the output records.
     type Out: Data;
-    /// The states it works with.
+    /// The state handles that `open` returns: one handle, or a tuple or struct of several.
     type State: 'static;
 
     /// Declares the states. Called once in each subtask, before the first record.
     ///
     /// # Errors
-    /// Those of the declarations, or any, to fail the task.
+    /// Any error, such as an invalid state declaration, fails the task.
     fn open(&mut self, context: &mut OpenContext<'_, K>) -> Result<Self::State>;
 
-    /// Handles a record. States give the values of its key.
+    /// Processes a record. State is scoped to the record's key.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process_element(
         &mut self,
         value: I,
@@ -48,10 +49,10 @@ pub trait KeyedProcessFunction<K, I>: Clone + Send + Sync + 'static {
         out: &mut Collector<Self::Out>,
     ) -> Result;
 
-    /// A timer is due. States give the values of its key.
+    /// Called when a timer fires. State is scoped to the timer's key.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn on_timer(
         &mut self,
         time_ms: Timestamp,
@@ -72,7 +73,7 @@ pub struct KeyedProcess<F, S> {
     pub(crate) selector: S,
 }
 
-/// A [`KeyedProcessFunction`] at work.
+/// The operator that runs one [`KeyedProcessFunction`] in a subtask.
 pub struct KeyedProcessLogic<I, F: KeyedProcessFunction<S::Key, I>, S: CurrentKey<I>> {
     pub(crate) function: F,
     selector: S,

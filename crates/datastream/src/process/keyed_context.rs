@@ -1,6 +1,6 @@
-//! What a keyed function may ask and do.
+//! The context of a keyed process function.
 //!
-//! Invariant: timers are set and forgotten for the key at hand only.
+//! Invariant: timers are registered and deleted only for the current key.
 
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -8,7 +8,8 @@ use super::ProcessContext;
 use crate::key::Key;
 use crate::state::{TimeDomain, Timers};
 
-/// What a keyed function may ask and do while it handles a record or a timer.
+/// The context of a keyed process function: the current key and its timers. It dereferences to
+/// [`ProcessContext`].
 pub struct KeyedContext<'a, K> {
     pub(crate) key: &'a K,
     pub(crate) timers: &'a mut Timers<K>,
@@ -16,27 +17,28 @@ pub struct KeyedContext<'a, K> {
 }
 
 impl<'a, K: Key> KeyedContext<'a, K> {
-    /// The key of the record or timer at hand.
+    /// Returns the key of the current record or timer.
     pub fn current_key(&self) -> &K {
         self.key
     }
 
-    /// Calls `on_timer` for this key when the watermark has passed `time_ms`. A timer that is set twice fires once.
+    /// Registers a timer that calls `on_timer` for the current key when the watermark reaches `time_ms`. A
+    /// timer that is registered twice fires once.
     pub fn register_event_time_timer(&mut self, time_ms: Timestamp) {
         self.timers.register(TimeDomain::EventTime, time_ms, self.key.clone());
     }
 
-    /// Calls `on_timer` for this key when the clock has reached `time_ms`.
+    /// Registers a timer that calls `on_timer` for the current key when processing time reaches `time_ms`.
     pub fn register_processing_time_timer(&mut self, time_ms: Timestamp) {
         self.timers.register(TimeDomain::ProcessingTime, time_ms, self.key.clone());
     }
 
-    /// Forgets a timer of this key.
+    /// Deletes the current key's timer for `time_ms`, if there is one.
     pub fn delete_event_time_timer(&mut self, time_ms: Timestamp) {
         self.timers.delete(TimeDomain::EventTime, time_ms, self.key.clone());
     }
 
-    /// Forgets a timer of this key.
+    /// Deletes the current key's timer for `time_ms`, if there is one.
     pub fn delete_processing_time_timer(&mut self, time_ms: Timestamp) {
         self.timers.delete(TimeDomain::ProcessingTime, time_ms, self.key.clone());
     }

@@ -1,6 +1,7 @@
 //! The declaration of a keyed function's states.
 //!
-//! Invariant: a state is declared before the first record, under a name and a type that the checkpoint does not contradict.
+//! Invariant: a state is declared before the first record, with a name and a type that are compatible with
+//! the checkpoint.
 
 use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::OperatorResult;
@@ -14,46 +15,48 @@ use crate::state::{
     AggregatingState, ListState, MapState, ReducingState, StateBackend, StateDescriptor, ValueState,
 };
 
-/// Where a keyed function declares its states, once per subtask.
+/// The context in which a keyed function declares its states, once per subtask.
 pub struct OpenContext<'a, K> {
     pub(crate) backend: &'a mut StateBackend<K>,
     pub(crate) info: &'a TaskInfo,
 }
 
 impl<K: Key + Sync> OpenContext<'_, K> {
-    /// Which subtask this is.
+    /// Returns information about this subtask.
     pub fn task_info(&self) -> &TaskInfo {
         self.info
     }
 
-    /// As [`TaskInfo::config`].
+    /// Returns the revision of a live configuration document that is active when the subtask starts, like
+    /// [`TaskInfo::config`].
     ///
     /// # Errors
-    /// As for [`TaskInfo::config`].
+    /// Fails if the document cannot be deserialized as a `T`.
     pub fn config<T: DeserializeOwned + 'static>(&self, document: &str) -> OperatorResult<Option<Config<T>>> {
         self.info.config(document)
     }
 
-    /// One value per key. A state is given by its name, or by a [`StateDescriptor`] that says how long its values live.
+    /// Declares a state with one value per key. Pass a name, or a [`StateDescriptor`] for state TTL or a
+    /// migration.
     ///
     /// # Errors
-    /// When the name is taken, or the checkpoint has the state under another type. So for all states.
+    /// Fails if the name is already in use, or the checkpoint has the state with an incompatible type.
     pub fn value_state<V: Data>(&mut self, state: impl Into<StateDescriptor>) -> Result<ValueState<V>> {
         Ok(ValueState::register(self.backend, state)?)
     }
 
-    /// A list per key.
+    /// Declares a state with one list per key.
     ///
     /// # Errors
-    /// As for [`OpenContext::value_state`].
+    /// Fails if the name is already in use, or the checkpoint has the state with an incompatible type.
     pub fn list_state<V: Data>(&mut self, state: impl Into<StateDescriptor>) -> Result<ListState<V>> {
         Ok(ListState::register(self.backend, state)?)
     }
 
-    /// A map per key.
+    /// Declares a state with one map per key.
     ///
     /// # Errors
-    /// As for [`OpenContext::value_state`].
+    /// Fails if the name is already in use, or the checkpoint has the state with an incompatible type.
     pub fn map_state<UK: Data + Eq + std::hash::Hash, UV: Data>(
         &mut self,
         state: impl Into<StateDescriptor>,
@@ -61,10 +64,10 @@ impl<K: Key + Sync> OpenContext<'_, K> {
         Ok(MapState::register(self.backend, state)?)
     }
 
-    /// One value per key, into which each added value is reduced.
+    /// Declares a state with one value per key, into which each added value is reduced.
     ///
     /// # Errors
-    /// As for [`OpenContext::value_state`].
+    /// Fails if the name is already in use, or the checkpoint has the state with an incompatible type.
     pub fn reducing_state<V: Data, F: Fn(V, V) -> V>(
         &mut self,
         state: impl Into<StateDescriptor>,
@@ -73,10 +76,10 @@ impl<K: Key + Sync> OpenContext<'_, K> {
         Ok(ReducingState::register(self.backend, state, reduce)?)
     }
 
-    /// One accumulator per key.
+    /// Declares a state with one accumulator per key.
     ///
     /// # Errors
-    /// As for [`OpenContext::value_state`].
+    /// Fails if the name is already in use, or the checkpoint has the state with an incompatible type.
     pub fn aggregating_state<A: AggregateFunction>(
         &mut self,
         state: impl Into<StateDescriptor>,

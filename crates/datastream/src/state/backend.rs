@@ -1,4 +1,5 @@
-//! The states and timers of a keyed function in one subtask, wherever they are: in memory, on disk, or in the checkpoint that it begins with.
+//! The keyed state backend: the states and timers of one subtask, whether in memory, spilled to disk, or
+//! still in the restored checkpoint.
 
 use std::borrow::Borrow;
 use std::hash::Hash;
@@ -24,13 +25,15 @@ use super::ttl::{Lifetimes, StateDescriptor};
 use crate::Data;
 use crate::key::{CurrentKey, Key};
 
-/// So many keys are found at a time: what is read of them is still in the processor's cache when their records are processed.
+/// The number of keys looked up together. Their data is still in the CPU cache when their records are
+/// processed.
 pub(crate) const FOUND_AT_ONCE: usize = 256;
 
-/// The values of fewer keys than this are in the processor's cache anyway.
+/// Up to this many keys, values fit in the CPU cache and need no prefetching.
 const CACHED_KEYS: usize = 1 << 14;
 
-/// The keyed state of one operator in one subtask.
+/// The keyed state of one operator in one subtask. Functions access it through handles such as
+/// [`ValueState`](super::ValueState).
 pub struct StateBackend<K> {
     held: Held<K>,
     cold: Cold,
@@ -42,7 +45,7 @@ pub struct StateBackend<K> {
     current: Option<Found>,
 }
 
-/// Where the cleanup is: it looks at the keys in turn.
+/// The cursor of the incremental TTL cleanup.
 #[derive(Default)]
 struct Cleanup {
     /// How many for each record.
@@ -51,7 +54,8 @@ struct Cleanup {
 }
 
 impl<K: Key + Sync> StateBackend<K> {
-    /// A backend for the key groups of `context`, that restores from it.
+    /// Creates a backend for the key groups of `context`. States are restored from `context` when they are
+    /// registered.
     pub fn new(context: &OperatorContext) -> Self {
         let (keys, timers) = (Keys::new(context), Timers::new(context.max_parallelism));
         Self {
@@ -230,7 +234,8 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Ends the registration of states, and frees the restored checkpoint data.
     ///
     /// # Errors
-    /// Fails if a state from before [`Self::reassign`] was not registered again. A restart recovers from that.
+    /// Fails if a state from before [`Self::reassign`] was not registered again. A restart recovers from
+    /// that.
     pub fn opened(&mut self) -> OperatorResult<()> {
         self.restored = RestoredState::default();
         if let Some(Named { name, .. }) = self.held.states.iter().find(|state| !state.is_declared) {

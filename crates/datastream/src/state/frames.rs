@@ -1,7 +1,7 @@
-//! The entries of a keyed state on their way into a checkpoint.
+//! Groups the entries of a keyed state into checkpoint frames.
 //!
-//! Invariant: a frame is of one key group and of a bounded size, and is handed on before there are many, so that neither who writes large state nor
-//! who reads it has all of it at once.
+//! Invariant: a frame belongs to one key group and has a bounded size, and only a few frames are buffered, so
+//! large state is never in memory all at once while it is written or read.
 
 use serde::Serialize;
 use streamkeeper_dataflow::codec::Codec;
@@ -12,13 +12,13 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use crate::Data;
 use crate::key::KeyHash;
 
-/// A frame ends with the entry by which it is at least this large.
+/// A frame ends with the entry that reaches this size.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Frames are handed on when they are this large together.
+/// Buffered frames are flushed at this total size.
 const HELD_BYTES: usize = 4 << 20;
 
-/// Makes frames of entries, which come key group by key group.
+/// Builds frames from entries that arrive ordered by key group.
 pub(crate) struct Frames {
     name: String,
     fingerprint: String,

@@ -1,4 +1,4 @@
-//! The states that a function works with. The names are Flink's.
+//! Handles to keyed state, with Flink's names.
 
 use std::borrow::Borrow;
 use std::cell::{Ref, RefMut};
@@ -16,7 +16,7 @@ use crate::state::backend::StateBackend;
 use crate::state::table::Table;
 use crate::state::ttl::{Elements, Entries, StateDescriptor, StateVisibility, UpdateType};
 
-/// One value per key.
+/// Keyed state with one value per key.
 pub struct ValueState<V>(Rc<Table<V>>);
 
 impl<V: Data> ValueState<V> {
@@ -27,22 +27,22 @@ impl<V: Data> ValueState<V> {
         Ok(Self(backend.register("value", state)?))
     }
 
-    /// The value of the current key.
+    /// Returns a clone of the current key's value.
     pub fn value(&self) -> Option<V> {
         self.0.get().map(|value| value.clone())
     }
 
-    /// The value of the current key, without a copy.
+    /// Borrows the current key's value.
     pub fn get(&self) -> Option<Ref<'_, V>> {
         self.0.get()
     }
 
-    /// The value of the current key, to be changed in place.
+    /// Mutably borrows the current key's value.
     pub fn get_mut(&self) -> Option<RefMut<'_, V>> {
         self.0.get_mut()
     }
 
-    /// The value of the current key, to be changed in place; `make` gives it when there is none.
+    /// Mutably borrows the current key's value, after inserting the result of `make` if there is none.
     pub fn get_or_insert_with(&self, make: impl FnOnce() -> V) -> RefMut<'_, V> {
         self.0.get_or_insert_with(make)
     }
@@ -63,7 +63,7 @@ impl<V: Data> ValueState<V> {
     }
 }
 
-/// A list per key.
+/// Keyed state with one list per key.
 pub struct ListState<V: Data>(Rc<Table<Vec<V>, Elements>>);
 
 impl<V: Data> ListState<V> {
@@ -74,12 +74,12 @@ impl<V: Data> ListState<V> {
         Ok(Self(backend.register("list", state)?))
     }
 
-    /// The list of the current key; empty when there is none.
+    /// Returns a clone of the current key's list, which is empty if there is none.
     pub fn list(&self) -> Vec<V> {
         self.0.get().map(|list| list.clone()).unwrap_or_default()
     }
 
-    /// The list of the current key, without a copy.
+    /// Borrows the current key's list.
     pub fn get(&self) -> Option<Ref<'_, Vec<V>>> {
         self.0.get()
     }
@@ -114,7 +114,7 @@ impl<V: Data> ListState<V> {
     }
 }
 
-/// A map per key.
+/// Keyed state with one map per key.
 pub struct MapState<UK: Data + Eq + Hash, UV: Data>(Rc<Table<HashMap<UK, UV, RandomState>, Entries>>);
 
 impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
@@ -125,13 +125,14 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         Ok(Self(backend.register("map", state)?))
     }
 
-    /// The entry of the current key's map.
+    /// Returns a clone of the value for `key` in the current key's map.
     pub fn get(&self, key: &UK) -> Option<UV> {
         self.look(key);
         self.0.peek()?.get(key).cloned()
     }
 
-    /// The entry of the current key's map, without a copy. The entry's key may be borrowed: a `&str` for a `String`.
+    /// Borrows the value for `key` in the current key's map. `key` may be a borrowed form, such as `&str` for
+    /// `String`.
     pub fn get_ref<Q>(&self, key: &Q) -> Option<Ref<'_, UV>>
     where
         UK: Borrow<Q>,
@@ -141,7 +142,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         Ref::filter_map(self.0.peek()?, |map| map.get(key)).ok()
     }
 
-    /// As [`MapState::contains`], for a borrowed key.
+    /// Returns whether the current key's map contains `key`, which may be a borrowed form.
     pub fn contains_key<Q>(&self, key: &Q) -> bool
     where
         UK: Borrow<Q>,
@@ -150,7 +151,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         self.get_ref(key).is_some()
     }
 
-    /// As [`MapState::remove`], for a borrowed key.
+    /// Removes and returns an entry of the current key's map. `key` may be a borrowed form.
     pub fn remove_key<Q>(&self, key: &Q) -> Option<UV>
     where
         UK: Borrow<Q>,
@@ -169,7 +170,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         removed
     }
 
-    /// Whether the current key's map has the entry.
+    /// Returns whether the current key's map contains `key`.
     pub fn contains(&self, key: &UK) -> bool {
         self.look(key);
         self.0.peek().is_some_and(|map| map.contains_key(key))
@@ -221,13 +222,13 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
         }
     }
 
-    /// All entries of the current key's map, in no order.
+    /// Returns clones of all entries of the current key's map, in arbitrary order.
     pub fn entries(&self) -> Vec<(UK, UV)> {
         let map = self.0.get();
         map.map(|map| map.iter().map(|(k, v)| (k.clone(), v.clone())).collect()).unwrap_or_default()
     }
 
-    /// Whether the current key's map has no entries.
+    /// Returns whether the current key's map is empty.
     pub fn is_empty(&self) -> bool {
         self.0.get().is_none()
     }
@@ -238,7 +239,7 @@ impl<UK: Data + Eq + Hash, UV: Data> MapState<UK, UV> {
     }
 }
 
-/// One value per key, into which each added value is reduced.
+/// Keyed state with one value per key, into which each added value is reduced.
 pub struct ReducingState<V, F> {
     value: Rc<Table<V>>,
     reduce: F,
@@ -253,7 +254,7 @@ impl<V: Data, F: Fn(V, V) -> V> ReducingState<V, F> {
         Ok(Self { value: backend.register("reducing", state)?, reduce })
     }
 
-    /// The current key's value.
+    /// Returns a clone of the current key's value.
     pub fn get(&self) -> Option<V> {
         self.value.get().map(|value| value.clone())
     }
@@ -273,7 +274,7 @@ impl<V: Data, F: Fn(V, V) -> V> ReducingState<V, F> {
     }
 }
 
-/// One accumulator per key.
+/// Keyed state with one accumulator per key.
 pub struct AggregatingState<A: AggregateFunction> {
     accumulator: Rc<Table<A::Accumulator>>,
     function: A,
@@ -288,7 +289,7 @@ impl<A: AggregateFunction> AggregatingState<A> {
         Ok(Self { accumulator: backend.register("aggregating", state)?, function })
     }
 
-    /// The current key's result; `None` when nothing was added.
+    /// Returns the current key's result, or `None` if nothing was added.
     pub fn get(&self) -> Option<A::Out> {
         self.accumulator.get().map(|accumulator| self.function.result(&accumulator))
     }

@@ -1,6 +1,7 @@
-//! What a keyed function has in memory: keys, the values of their states, and their timers.
+//! The in-memory part of a keyed state backend: keys, state values and timers.
 //!
-//! Invariant: a state keeps its number while the subtask lives, since its entries on disk have it. The timers of both clocks are the first two.
+//! Invariant: a state keeps its number for the life of the subtask, because spilled entries refer to it.
+//! Numbers 0 and 1 are the timers of the two time domains.
 
 use std::rc::Rc;
 
@@ -17,10 +18,10 @@ use super::table::AnyTable;
 use super::timers::{TimeDomain, Timers};
 use crate::key::Key;
 
-/// The number of the first state that a function has declared.
+/// The number of the first user-declared state.
 pub(super) const FIRST_STATE: usize = TimeDomain::BOTH.len();
 
-/// A state of a function.
+/// A user-declared state.
 pub(super) struct Named<K> {
     pub(super) name: String,
     pub(super) layout: Layout,
@@ -35,7 +36,7 @@ impl<K> Named<K> {
     }
 }
 
-/// See the module.
+/// The keys, state values and timers that are in memory.
 pub(super) struct Held<K> {
     pub(super) keys: Keys<K>,
     pub(super) states: Vec<Named<K>>,

@@ -1,8 +1,9 @@
-//! What a checkpoint says of a state's types, and how a state is read whose types have changed since.
+//! State schema evolution: how a checkpoint describes a state's types, and how state is read after its types
+//! have changed.
 //!
-//! A state is written under a text with the fingerprints of its types. Where such a text says less than all, because it is long or a type has
-//! several forms that look the same, the [schema](super::schema) stands beside it. Invariant: what was written under another text is read by
-//! its schema, or refused.
+//! A state is stored with a layout text that contains the fingerprints of its types. If a fingerprint is
+//! truncated or ambiguous, the full [schema](super::schema) is stored too. Invariant: state with a different
+//! layout text is read through its schema, or rejected.
 
 use std::cell::RefCell;
 
@@ -17,7 +18,7 @@ use crate::Data;
 /// Name and fingerprint of the union state with the schemas of an operator's types.
 const TYPES: (&str, &str) = ("$types", "types v1");
 
-/// The text under which a state is written, as it is made: words, and types between them.
+/// Builds a state's layout text from literal words and type fingerprints.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Layout {
     text: String,
@@ -153,7 +154,7 @@ fn types(restored: &RestoredState) -> OperatorResult<Vec<(String, Schema)>> {
     items.into_iter().map(decode).collect()
 }
 
-/// How a state is read.
+/// Decodes the stored entries of a state, through their schema if the types have changed.
 #[derive(Debug, Clone)]
 pub(crate) struct Reading {
     written: String,

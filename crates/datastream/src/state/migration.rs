@@ -1,6 +1,6 @@
-//! Values of a type that the program has no more, made into those of its successor by the program itself.
+//! State migrations: user functions that convert stored values from an old type to the current one.
 //!
-//! Invariant: a migration is asked only for what was written as its old type.
+//! Invariant: a migration is applied only to state that was written with its old type.
 
 use std::any::{Any, type_name};
 use std::fmt;
@@ -16,7 +16,7 @@ use crate::Data;
 /// Reads an old value from an entry, and converts it.
 type Migrate = dyn Fn(&mut TupleReader<'_>) -> Result<Box<dyn Any>, CodecError> + Send + Sync;
 
-/// See [`StateDescriptor::migrate`](super::StateDescriptor::migrate).
+/// A conversion registered with [`StateDescriptor::migrate`](super::StateDescriptor::migrate).
 #[derive(Clone)]
 pub(crate) struct Migration {
     /// The fingerprint of the old type.
@@ -90,7 +90,7 @@ impl Migration {
     }
 }
 
-/// What the migrations of a state mean for a checkpoint.
+/// Whether one of a state's migrations applies to a checkpoint.
 pub(super) enum Selection<'a> {
     /// The state has no migrations, or the checkpoint has it with its current type or not at all.
     NotNeeded,

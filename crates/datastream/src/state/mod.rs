@@ -1,11 +1,12 @@
-//! State: keyed, values that a function keeps for each key ([`ValueState`] and the others); and operator state, lists that a
-//! function without keys keeps ([`OperatorStateWriter`]).
+//! Keyed state ([`ValueState`] and the other handles), and operator state for non-keyed functions
+//! ([`OperatorStateWriter`]).
 //!
-//! Each key that has state has a slot, found once per record; a state is a column of values by slot, so that reading one
-//! costs an index. Invariant: a key has a slot only while one of its states has a value, or while the function runs for it.
+//! Each key with state has a slot, which is looked up once per record. A state is a column of values indexed
+//! by slot. Invariant: a key has a slot only while one of its states has a value, or while the function runs
+//! for it.
 //!
-//! When the state of a process has no room in its part of the memory (`taskmanager.memory.managed.size`), keys that were not used for long go to local
-//! disk with their values and timers, as they would be written to a checkpoint, and come back when they are needed.
+//! When state exceeds the process's budget (`taskmanager.memory.managed.size`), idle keys are spilled to
+//! local disk with their values and timers, in the checkpoint encoding, and are reloaded on demand.
 
 mod backend;
 pub(crate) mod cold;

@@ -1,6 +1,7 @@
-//! Operator state: what a function without keys keeps in a checkpoint, as lists that are dealt out anew on a restore.
+//! Operator state: lists that a non-keyed function checkpoints, and that are redistributed on a restore.
 //!
-//! Invariant: a list comes back whole, each item in one subtask; a union list comes back whole in every subtask.
+//! Invariant: each item of a list is restored in exactly one subtask. A union list is restored in full in
+//! every subtask.
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::codec::Codec;
@@ -11,7 +12,7 @@ use crate::error::Result;
 use crate::state::encode_item;
 use crate::state::layout::Layout;
 
-/// How the items of an operator's list are dealt out.
+/// How the items of a list are redistributed on a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Dealt {
     Evenly,
@@ -22,7 +23,7 @@ fn layout<V: Data>() -> Layout {
     Layout::default().words("operator list: ").of::<V>()
 }
 
-/// What a checkpoint has for a function that goes on from it.
+/// Reads a function's operator state from the restored checkpoint.
 #[derive(Debug)]
 pub struct OperatorStateReader<'a>(&'a RestoredState);
 
@@ -31,24 +32,24 @@ impl<'a> OperatorStateReader<'a> {
         Self(restored)
     }
 
-    /// Whether the function goes on from a checkpoint that has something for it.
+    /// Returns whether the function is restored from a checkpoint that has state for it.
     pub fn is_restored(&self) -> bool {
         !self.0.is_empty()
     }
 
-    /// This subtask's share of the list: the items of all subtasks were dealt out evenly.
+    /// Returns this subtask's share of a list state. The items of all subtasks are redistributed evenly.
     ///
     /// # Errors
-    /// When it was written with items of another type, or is damaged.
+    /// Fails if the stored items have an incompatible type, or are corrupt.
     pub fn list_state<V: Data>(&self, name: &str) -> Result<Vec<V>> {
         let reading = layout::<V>().reading(self.0, (name, StateKind::List), |[item]| item)?;
         self.0.list(name, reading.written())?.map(|item| Ok(reading.read(name, item)?)).collect()
     }
 
-    /// The items that all subtasks have written: every subtask gets all of them.
+    /// Returns a union list state: every subtask gets the items of all subtasks.
     ///
     /// # Errors
-    /// As for [`OperatorStateReader::list_state`].
+    /// Fails if the stored items have an incompatible type, or are corrupt.
     pub fn union_list_state<V: Data>(&self, name: &str) -> Result<Vec<V>> {
         let reading = layout::<V>().reading(self.0, (name, StateKind::Union), |[item]| item)?;
         self.0.union(name, reading.written())?.map(|item| Ok(reading.read(name, item)?)).collect()
@@ -62,23 +63,24 @@ struct List {
     items: Vec<Vec<u8>>,
 }
 
-/// Where a function writes what a checkpoint is to keep of it.
+/// Writes a function's operator state to a checkpoint.
 #[derive(Default)]
 pub struct OperatorStateWriter(Vec<List>);
 
 impl OperatorStateWriter {
-    /// Keeps these items; on a restore those of all subtasks are dealt out evenly. A list is written once per checkpoint.
+    /// Writes a list state, at most once per checkpoint. On a restore, the items of all subtasks are
+    /// redistributed evenly.
     ///
     /// # Errors
-    /// When an item has no encoding, or the name is taken or begins with `$`.
+    /// Fails if an item cannot be serialized, or the name is already in use or starts with `$`.
     pub fn list_state<V: Data>(&mut self, name: &str, items: impl IntoIterator<Item = V>) -> Result {
         self.write(name, Dealt::Evenly, items)
     }
 
-    /// Keeps these items; on a restore each subtask gets those of all.
+    /// Writes a union list state. On a restore, every subtask gets the items of all subtasks.
     ///
     /// # Errors
-    /// As for [`OperatorStateWriter::list_state`].
+    /// Fails if an item cannot be serialized, or the name is already in use or starts with `$`.
     pub fn union_list_state<V: Data>(&mut self, name: &str, items: impl IntoIterator<Item = V>) -> Result {
         self.write(name, Dealt::ToAll, items)
     }

@@ -1,7 +1,7 @@
-//! The keys that are in memory, and their slots.
+//! The index from in-memory keys to their slots.
 //!
-//! Keys are found many at a time, before a function runs for any of them: the processor then waits for the memory of all at once, not of one after
-//! the other. Invariant: from [`Keys::begin`] to [`Keys::end`] no key moves or goes.
+//! Keys are looked up in batches, before the function runs for any of them, so that their cache misses
+//! overlap. Invariant: no key moves or is removed between [`Keys::begin`] and [`Keys::end`].
 
 use std::borrow::Borrow;
 use std::cell::{Cell, RefCell};
@@ -55,14 +55,14 @@ impl Slots {
     }
 }
 
-/// Where a key was found.
+/// The hash bucket and the state slot of a key.
 #[derive(Debug, Clone, Copy)]
 pub struct Found {
     pub(super) bucket: usize,
     pub(super) slot: u32,
 }
 
-/// The keys of one subtask that are in memory.
+/// The in-memory keys of one subtask.
 pub struct Keys<K> {
     index: HashTable<(K, u32)>,
     hasher: RandomState,

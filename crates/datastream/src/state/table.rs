@@ -1,6 +1,6 @@
-//! One state's values, by slot.
+//! The values of one state, indexed by slot.
 //!
-//! Invariant: with a time to live there is a stamp for each value; without, there are none.
+//! Invariant: with a TTL each value has a last-access timestamp ("stamp"). Without a TTL there are no stamps.
 
 use std::any::Any;
 use std::cell::{Ref, RefCell, RefMut};
@@ -30,7 +30,7 @@ pub(crate) struct Table<V, L: Lifetimes<V> = Whole> {
     stamps: RefCell<Vec<L::Stamps>>,
 }
 
-/// The stamps of a value that is changed, the time, and how its parts live; `None`: for ever.
+/// The stamps of a value being updated, the current time and the TTL configuration, or `None` without a TTL.
 pub(crate) type Stamping<'a, S> = Option<(&'a mut S, Expiry, StateTtlConfig)>;
 
 impl<V, L: Lifetimes<V>> Table<V, L> {
@@ -186,11 +186,11 @@ impl<V, L: Lifetimes<V>> Table<V, L> {
     }
 }
 
-/// Writes a captured state: it is given the keys of each key group, with their slots.
+/// Writes a state snapshot, given the keys and slots of each key group.
 pub(crate) type WriteTable<K> =
     Box<dyn FnOnce(&[Vec<(K, u32)>], &mut Frames, &mut StateWriter) -> OperatorResult<()> + Send>;
 
-/// How the values of a state come out of a checkpoint.
+/// The settings for restoring one state from a checkpoint.
 pub(crate) struct Restore<'a> {
     pub(crate) name: &'a str,
     pub(crate) reading: &'a Reading,
@@ -198,7 +198,7 @@ pub(crate) struct Restore<'a> {
     pub(crate) migration: Option<&'a Migration>,
 }
 
-/// A value out of a checkpoint; with its stamps, unless it has none or its time begins anew.
+/// A restored value with its stamps. They are `None` if it has none, or its TTL restarts.
 pub(crate) type Restored<V, L> = (V, Option<<L as Lifetimes<V>>::Stamps>);
 
 impl<V: Data, L: Lifetimes<V>> Table<V, L> {
@@ -235,7 +235,8 @@ impl<V: Data, L: Lifetimes<V>> Table<V, L> {
     }
 }
 
-/// A state as the backend sees it. An entry of it is a key, its value, and the stamps of that if there are any.
+/// A type-erased state table. An entry consists of a key, its value, and the value's stamps if there is a
+/// TTL.
 pub(crate) trait AnyTable<K> {
     /// The same, to be told by its type.
     fn as_any(&self) -> &dyn Any;

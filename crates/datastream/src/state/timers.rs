@@ -1,7 +1,7 @@
-//! The timers of a keyed function, as far as their keys are in memory.
+//! The timers of the in-memory keys of a keyed function.
 //!
-//! Invariants: a timer is of one key and one clock, and is there at most once however often it is set; due timers come in order of time; a timer is
-//! kept in checkpoints until it has fired, by key group, and so moves with its key.
+//! Invariants: a timer belongs to one key and one time domain, and duplicates are merged. Due timers fire in
+//! time order. A timer is checkpointed by key group until it fires, so it moves with its key.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +14,16 @@ use super::cold::heap_bytes;
 use super::frames::Frames;
 use crate::key::Key;
 
-/// Which clock a timer is on.
+/// The time domain of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimeDomain {
-    /// The watermark has passed the timer.
+    /// The timer fires when the watermark reaches its time.
     EventTime,
-    /// The wall clock has.
+    /// The timer fires when the wall clock reaches its time.
     ProcessingTime,
 }
 
-/// What a checkpoint says of the type of timers.
+/// The fingerprint of timers in a checkpoint.
 pub(super) const TIMER: &str = "timer v1";
 
 impl TimeDomain {
@@ -43,7 +43,7 @@ impl TimeDomain {
     }
 }
 
-/// The timers of both clocks of one operator.
+/// The event-time and processing-time timers of one operator.
 pub(crate) struct Timers<K> {
     /// By clock: time, key group and key.
     all: [BTreeSet<(Timestamp, u16, K)>; 2],

@@ -1,8 +1,8 @@
-//! Time to live: values that go away by themselves.
+//! State TTL (time to live), and state descriptors.
 //!
-//! Each value, element of a list or entry of a map has a stamp, the processing time of its last access; it expires when
-//! that is its time to live ago. Invariant: an expired one is not shown, unless asked for; it is removed when it is looked at,
-//! when the cleanup comes by, and it is in no checkpoint.
+//! Each value, list element or map entry has a stamp, the processing time of its last access, and expires one
+//! TTL later. Invariant: expired data is not returned unless so configured, is removed on access or by the
+//! cleanup, and is never checkpointed.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -16,31 +16,33 @@ use crate::Data;
 use crate::state::migration::Migration;
 use crate::state::schema::Schema;
 
-/// What renews a value's time to live.
+/// The kinds of access that refresh a value's TTL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum UpdateType {
-    /// Writing it.
+    /// Only writes refresh the TTL.
     #[default]
     OnCreateAndWrite,
-    /// Reading it as well.
+    /// Reads and writes refresh the TTL.
     OnReadAndWrite,
 }
 
-/// Whether a value is shown when it has expired but is still there.
+/// Whether an expired value is returned before the cleanup removes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum StateVisibility {
-    /// Never.
+    /// Expired values are never returned.
     #[default]
     NeverReturnExpired,
-    /// Until the cleanup has come by. (Flink removes a value when it has shown it once; here only the cleanup removes it.)
+    /// An expired value is returned until the cleanup removes it. Unlike in Flink, reading it does not remove
+    /// it.
     ReturnExpiredIfNotCleanedUp,
 }
 
-/// How long values live, by processing time. As in Flink, a list's elements and a map's entries live each by itself.
+/// The TTL (time to live) of a state, in processing time. As in Flink, list elements and map entries expire
+/// individually.
 ///
-/// Expired values are removed when they are looked at, and by a cleanup that looks at a few keys with each record
-/// ([`StateTtlConfig::cleanup_incrementally`]). Checkpoints do not hold them. A state that was written without a time to live
-/// cannot be restored with one, nor the other way round; the time itself may be changed.
+/// Expired values are removed on access, and by a cleanup that checks a few keys per record
+/// ([`StateTtlConfig::cleanup_incrementally`]). Checkpoints omit them. The TTL can change between restores,
+/// but it cannot be enabled or disabled for existing state.
 ///
 /// ```
 /// use std::time::Duration;
@@ -61,33 +63,34 @@ pub struct StateTtlConfig {
 }
 
 impl StateTtlConfig {
-    /// Values live for `ttl`, renewed when they are written, and are never shown when they have expired.
+    /// Creates a configuration in which values expire `ttl` after their last write, and expired values are
+    /// never returned.
     pub fn new(ttl: Duration) -> Self {
         Self { ttl, update_type: UpdateType::default(), visibility: StateVisibility::default(), cleanup: 5 }
     }
 
-    /// What renews a value's time.
+    /// Sets the kinds of access that refresh the TTL.
     pub fn update_type(mut self, update_type: UpdateType) -> Self {
         self.update_type = update_type;
         self
     }
 
-    /// Whether expired values are shown.
+    /// Sets whether expired values are returned.
     pub fn state_visibility(mut self, visibility: StateVisibility) -> Self {
         self.visibility = visibility;
         self
     }
 
-    /// With each record the cleanup looks at this many keys of the subtask, in turn; 5 unless set, 0 for none.
+    /// Sets how many keys the cleanup checks per record. The default is 5, and 0 disables the cleanup.
     pub fn cleanup_incrementally(mut self, keys: usize) -> Self {
         self.cleanup = keys;
         self
     }
 }
 
-/// A state's name, and how long its values live.
+/// The name of a keyed state, with an optional TTL and migrations.
 ///
-/// A name alone is one, too: `context.value_state("count")`.
+/// A plain name converts into a descriptor: `context.value_state("count")`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use = "a state descriptor has no effect until it is passed to a method such as `value_state`"]
 pub struct StateDescriptor {
@@ -97,23 +100,23 @@ pub struct StateDescriptor {
 }
 
 impl StateDescriptor {
-    /// A state with this name, unique within its operator, whose values live until they are removed.
+    /// Creates a descriptor without a TTL. The name must be unique within the operator.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), ttl: None, migrations: Vec::new() }
     }
 
-    /// Values go away by themselves.
+    /// Enables state TTL, so that values expire.
     pub fn enable_time_to_live(mut self, config: StateTtlConfig) -> Self {
         self.ttl = Some(config);
         self
     }
 
-    /// Makes values of the state's type of those that a checkpoint has as `Old`. That has the name of the struct and of the fields that were
-    /// written; where it stands in the program does not matter. Of a list state the old and the new list are meant, of a map state the
-    /// maps (a `HashMap`). Their time to live begins anew.
+    /// Registers a function that converts values stored as `Old` to the state's current type. `Old` must have
+    /// the stored struct name and field names, but may be in any module. For list state the function converts
+    /// the whole list, and for map state the whole `HashMap`. The TTL of migrated values restarts.
     ///
-    /// It is not needed for a struct with other fields than before: those that are new, and an `Option` or `#[serde(default)]`, begin without
-    /// a value; those that are gone are left out; numbers may be wider, and a field with another name has `#[serde(alias = "…")]`.
+    /// Compatible changes need no migration: adding a field that is an `Option` or has `#[serde(default)]`,
+    /// removing a field, widening a number, or renaming a field with `#[serde(alias = "…")]`.
     ///
     /// ```
     /// use streamkeeper_datastream::state::StateDescriptor;
@@ -157,7 +160,7 @@ impl From<String> for StateDescriptor {
     }
 }
 
-/// The time at hand, to judge stamps by.
+/// The current time, against which stamps are checked.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Expiry {
     pub(crate) now: Timestamp,
@@ -174,7 +177,7 @@ impl Expiry {
     }
 }
 
-/// What lives by itself in a value of type `V`.
+/// Defines which parts of a `V` expire individually.
 pub(crate) trait Lifetimes<V>: 'static {
     /// The stamps of one value.
     type Stamps: Data + Default;
@@ -203,7 +206,7 @@ pub(crate) trait Lifetimes<V>: 'static {
     }
 }
 
-/// The value as a whole.
+/// The whole value expires at once.
 pub(crate) struct Whole;
 
 impl<V> Lifetimes<V> for Whole {
@@ -232,7 +235,7 @@ impl<V> Lifetimes<V> for Whole {
     }
 }
 
-/// Each element of a list.
+/// List elements expire individually.
 pub(crate) struct Elements;
 
 impl<V: Data> Lifetimes<Vec<V>> for Elements {
@@ -264,7 +267,7 @@ impl<V: Data> Lifetimes<Vec<V>> for Elements {
     }
 }
 
-/// Each entry of a map.
+/// Map entries expire individually.
 pub(crate) struct Entries;
 
 impl<K, V, H> Lifetimes<HashMap<K, V, H>> for Entries

@@ -1,7 +1,8 @@
 //! State in a checkpoint that its operator no longer declares, for example after a rename.
 //!
-//! Invariant: such state is reported by name, and copied unchanged into every later checkpoint, unless the user has allowed to drop it or the
-//! operator writes new state under that name. It is read when the operator opens, because the restored checkpoint may be deleted later.
+//! Invariant: such state is reported by name, and copied unchanged into every later checkpoint, unless the
+//! user has allowed to drop it or the operator writes new state under that name. It is read when the operator
+//! opens, because the restored checkpoint may be deleted later.
 
 use std::fs::File;
 use std::io;
@@ -23,7 +24,8 @@ const MAX_BYTES_IN_MEMORY: usize = 256 << 10;
 /// How much keyed state is passed to the checkpoint's writer before it is flushed.
 const FLUSH_BYTES: usize = 4 << 20;
 
-/// Whether a job drops unclaimed state. Operators share it from when they are defined; it is set when the job starts.
+/// Whether a job drops unclaimed state. Operators share it from when they are defined; it is set when the job
+/// starts.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UnclaimedPolicy(Arc<AtomicBool>);
 

@@ -1,4 +1,4 @@
-//! One value for each key, kept beside it: the state of a rolling fold, which needs no slots.
+//! The state of a rolling aggregation: one value stored directly with each key, without slots.
 
 use std::borrow::Borrow;
 use std::hash::BuildHasher;
@@ -19,7 +19,7 @@ use super::{Layout, Schema};
 use crate::Data;
 use crate::key::{Key, KeyHash, KeySelector};
 
-/// Name of the state.
+/// The name of the state in checkpoints.
 const VALUE: &str = "value";
 
 /// Values by key, for the key groups that one subtask owns.

@@ -1,10 +1,10 @@
-//! Generators: from the event times of records to a watermark.
+//! Watermark generators.
 
 use std::time::Duration;
 
 use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 
-/// Where a generator emits its watermarks to.
+/// The output to which a [`WatermarkGenerator`] emits watermarks.
 #[derive(Debug)]
 pub struct WatermarkOutput(Timestamp);
 
@@ -15,8 +15,9 @@ impl Default for WatermarkOutput {
 }
 
 impl WatermarkOutput {
-    /// No record with an event time at or below `watermark`, in milliseconds, is to come. It goes on before the next record that
-    /// is late by it, or else behind the batch at hand; one that is smaller than an earlier one changes nothing.
+    /// Emits a watermark: no more records with a timestamp at or below `watermark` (in milliseconds) are
+    /// expected. It is forwarded before the next record that it makes late, or else after the current batch.
+    /// A watermark below an earlier one is ignored.
     #[inline]
     pub fn emit_watermark(&mut self, watermark: Timestamp) {
         self.0 = self.0.max(watermark);
@@ -28,27 +29,28 @@ impl WatermarkOutput {
     }
 }
 
-/// Finds watermarks. Each split, or each subtask of an operator, has a copy of its own.
+/// Generates watermarks from the timestamps of records. Each split, or each subtask of an operator, has its
+/// own clone.
 ///
-/// There is no clock in it: [`WatermarkGenerator::on_periodic_emit`] comes after each record, so that the same records give the
-/// same watermarks.
+/// Unlike in Flink, [`WatermarkGenerator::on_periodic_emit`] is called after each record and not by a timer,
+/// so watermarks are deterministic.
 pub trait WatermarkGenerator<T>: Clone + Send + Sync + 'static {
-    /// A record has come, with its event time.
+    /// Called for each record, with its timestamp.
     fn on_event(&mut self, event: &T, timestamp: Timestamp, output: &mut WatermarkOutput);
 
-    /// A record has been dealt with.
+    /// Called after each record, to emit the current watermark.
     fn on_periodic_emit(&mut self, output: &mut WatermarkOutput) {
         let _ = output;
     }
 
-    /// The generator goes on from this watermark, since a job goes on from a checkpoint, or a reader with its next split. It is all
-    /// that is known of the generator before.
+    /// Resumes from a watermark, when the job is restored or a reader starts its next split. No other
+    /// generator state is restored.
     fn restore(&mut self, watermark: Timestamp) {
         let _ = watermark;
     }
 }
 
-/// The watermark is a fixed delay, and a millisecond, below the largest event time.
+/// A generator whose watermark trails the maximum timestamp by a fixed delay plus one millisecond.
 #[derive(Debug, Clone)]
 pub struct BoundedOutOfOrderness {
     delay_ms: i64,
@@ -56,7 +58,7 @@ pub struct BoundedOutOfOrderness {
 }
 
 impl BoundedOutOfOrderness {
-    /// A record comes at most `delay` after one with a later event time.
+    /// Creates a generator for records that are at most `delay` out of order.
     pub fn new(delay: Duration) -> Self {
         Self { delay_ms: i64::try_from(delay.as_millis()).unwrap_or(i64::MAX), largest: Timestamp::MIN }
     }
@@ -77,7 +79,7 @@ impl<T> WatermarkGenerator<T> for BoundedOutOfOrderness {
     }
 }
 
-/// There are no watermarks.
+/// A generator that emits no watermarks.
 #[derive(Debug, Clone, Copy)]
 pub struct NoWatermarks;
 

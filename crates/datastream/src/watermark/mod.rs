@@ -1,9 +1,9 @@
-//! Event time: which time a record has, and how far time has advanced.
+//! Event time: timestamp assignment and watermark generation.
 //!
-//! A [`WatermarkStrategy`] says both. Directly behind a source it is the source's own: each split has a generator, and the
-//! watermark of a reader is the smallest of its splits. Elsewhere it is an operator, which ignores the watermarks that come
-//! in. Invariant: a record is late if it is so by the records before it, however they come in batches; watermarks are never
-//! emitted by wall clock, and never go back; a checkpoint keeps them.
+//! A [`WatermarkStrategy`] defines both. Directly after a source it runs inside the source: each split has a
+//! generator, and a reader's watermark is the minimum of its splits. Elsewhere it is an operator that ignores
+//! upstream watermarks. Invariant: whether a record is late depends only on the preceding records, not on
+//! batching. Watermarks never depend on the wall clock, never decrease, and are checkpointed.
 mod generator;
 mod operator;
 
@@ -20,9 +20,10 @@ pub use operator::{AssignLogic, AssignTimestampsAndWatermarks};
 
 use crate::Data;
 
-/// Gives a record its event time.
+/// Extracts the event time from a record.
 pub trait TimestampAssigner<T>: Clone + Send + Sync + 'static {
-    /// The event time of `record` in milliseconds; `previous` is the one that it had before ([`Timestamp::MIN`]: none).
+    /// Returns the event time of `record`, in milliseconds. `previous` is its current timestamp, or
+    /// [`Timestamp::MIN`] if it has none.
     fn extract_timestamp(&self, record: &T, previous: Timestamp) -> Timestamp;
 }
 
@@ -33,7 +34,7 @@ impl<T, F: Fn(&T, Timestamp) -> Timestamp + Clone + Send + Sync + 'static> Times
     }
 }
 
-/// Records keep the event times that they have, those of the source.
+/// A timestamp assigner that keeps the timestamps that the source assigned.
 #[derive(Debug, Clone, Copy)]
 pub struct RecordTimestamps;
 
@@ -44,7 +45,7 @@ impl<T> TimestampAssigner<T> for RecordTimestamps {
     }
 }
 
-/// How records get their event times, and how watermarks are found.
+/// Defines how timestamps are assigned to records, and how watermarks are generated.
 ///
 /// ```
 /// use std::time::Duration;
@@ -85,23 +86,24 @@ impl<T, G: Clone, A: Clone> Clone for WatermarkStrategy<T, G, A> {
 }
 
 impl<T> WatermarkStrategy<T> {
-    /// Event times only grow, within a split at least: the watermark is just below the last one.
+    /// Creates a strategy for timestamps that ascend within each split. The watermark is just below the
+    /// latest timestamp.
     pub fn for_monotonous_timestamps() -> WatermarkStrategy<T, BoundedOutOfOrderness> {
         Self::for_bounded_out_of_orderness(Duration::ZERO)
     }
 
-    /// A record comes at most so long after one with a later event time: the watermark is that far, and one millisecond,
-    /// below the largest event time.
+    /// Creates a strategy for records that are at most `delay` out of order. The watermark trails the maximum
+    /// timestamp by `delay` plus one millisecond.
     pub fn for_bounded_out_of_orderness(delay: Duration) -> WatermarkStrategy<T, BoundedOutOfOrderness> {
         Self::of(BoundedOutOfOrderness::new(delay))
     }
 
-    /// There are no watermarks before the end of the input.
+    /// Creates a strategy that emits no watermarks before the end of the input.
     pub fn no_watermarks() -> Self {
         Self::of(NoWatermarks)
     }
 
-    /// Watermarks by a generator of one's own; each split has a copy.
+    /// Creates a strategy with a custom generator, which is cloned for each split.
     ///
     /// ```
     /// use streamkeeper_datastream::{WatermarkGenerator, WatermarkOutput, WatermarkStrategy};
@@ -137,8 +139,8 @@ impl<T> WatermarkStrategy<T> {
 }
 
 impl<T, G, A> WatermarkStrategy<T, G, A> {
-    /// Takes a record's event time, in milliseconds, from the record. `assigner` also gets the event time that the record has
-    /// so far: the source's, or [`Timestamp::MIN`] when there is none.
+    /// Sets the function that extracts a record's event time, in milliseconds. Its second argument is the
+    /// record's current timestamp, or [`Timestamp::MIN`] if it has none.
     pub fn with_timestamp_assigner<F>(self, assigner: F) -> WatermarkStrategy<T, G, F>
     where
         F: Fn(&T, Timestamp) -> Timestamp + Clone + Send + Sync + 'static,
@@ -152,17 +154,17 @@ impl<T, G, A> WatermarkStrategy<T, G, A> {
         }
     }
 
-    /// A split, or an input of the operator, that has had no record for so long holds nobody's watermark back until it has one
-    /// again. What it then has may be late.
+    /// Marks a split or an operator's input as idle after `timeout` without records. An idle input does not
+    /// hold back the watermark, so its next records may be late.
     pub fn with_idleness(mut self, timeout: Duration) -> Self {
         self.idleness = Some(timeout);
         self
     }
 
-    /// The source keeps pace with the others of `group`: a reader whose watermark is ahead of the smallest in the group by more
-    /// than `max_drift` waits until they have come closer. `update_interval` is how often a reader tells its watermark at
-    /// most. All readers of a group count from the start; those that have nothing to read hold the others back unless
-    /// they are idle ([`WatermarkStrategy::with_idleness`]) or at their end.
+    /// Aligns the watermarks of the sources in `group`: a reader pauses while it is more than `max_drift`
+    /// ahead of the group's minimum. Readers report their watermark at most once per `update_interval`. All
+    /// readers count from the start, so one without data holds the others back, unless it is idle
+    /// ([`WatermarkStrategy::with_idleness`]) or finished.
     pub fn with_watermark_alignment(
         mut self,
         group: &str,
@@ -215,7 +217,7 @@ fn is_behind(timestamp: Timestamp, watermark: Timestamp) -> bool {
     timestamp <= watermark && timestamp > Timestamp::MIN
 }
 
-/// The generator of one split, a batch at a time.
+/// Runs the watermark generator of one split over whole batches.
 struct SplitGenerator<G, A> {
     generator: G,
     assigner: A,

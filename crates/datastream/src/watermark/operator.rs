@@ -1,7 +1,7 @@
-//! Event times and watermarks in the middle of a job.
+//! The operator that assigns timestamps and watermarks downstream of another operator.
 //!
-//! Invariant: the watermarks and the idleness of what comes in are ignored, but for the last watermark, which ends the input.
-//! Only what the generator finds goes on.
+//! Invariant: upstream watermarks and idleness are ignored, except for the final watermark that ends the
+//! input. Only generated watermarks are forwarded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ where
     }
 }
 
-/// A [`WatermarkStrategy`] at work.
+/// The operator that runs one [`WatermarkStrategy`] in a subtask.
 pub struct AssignLogic<G, A> {
     generator: G,
     assigner: A,
@@ -61,7 +61,8 @@ pub struct AssignLogic<G, A> {
     idleness: Option<Idleness>,
 }
 
-/// Name and fingerprint of the watermarks: (subtask, parallelism, watermark) of each subtask.
+/// The name and fingerprint of the watermark state, which has (subtask, parallelism, watermark) for each
+/// subtask.
 const WATERMARK: (&str, &str) = ("$watermark", "watermark v1");
 
 /// The watermark to go on from: this subtask's own, or the smallest of all when the parallelism was changed.
@@ -174,7 +175,7 @@ where
     }
 }
 
-/// Whether an operator has had records lately. The time in which its task was held up by the next does not count.
+/// Tracks whether an operator's input is idle. Time spent under backpressure does not count.
 struct Idleness {
     timeout_ms: i64,
     clock: Arc<dyn Clock>,

@@ -1,7 +1,8 @@
-//! The operator of aligned windows of event time with the default trigger: no timers, one hash per record.
+//! The fast window operator for aligned event-time windows with the default trigger. It needs no timers, and
+//! one hash per record.
 //!
-//! Invariants: a window fires when the watermark reaches its last millisecond, then with each record until the watermark has passed
-//! the allowed lateness as well; then its pane is dropped.
+//! Invariants: a window fires when the watermark reaches its last millisecond, and again for each record
+//! within the allowed lateness. Then its pane is dropped.
 
 use std::borrow::Borrow;
 use std::hash::BuildHasher;
@@ -25,7 +26,7 @@ use crate::key::{Key, KeyHash, KeySelector};
 use crate::state::cold::{Hot, KEYS_AT_ONCE, Room, Wanted};
 use crate::state::{Frames, Layout, Schema, encode_list};
 
-/// See the module.
+/// The window operator for aligned event-time windows, with one pane per window.
 pub(crate) struct AlignedWindows<K, W, C> {
     aligned: Aligned,
     window: fn(TimeWindow) -> W,

@@ -1,4 +1,4 @@
-//! Which windows a record belongs to: the assigner's trait, and windows of a fixed size.
+//! The `WindowAssigner` trait, and tumbling and sliding windows.
 
 use std::time::Duration;
 
@@ -8,31 +8,31 @@ use super::time_window::millis;
 use super::{EventTimeTrigger, ProcessingTimeTrigger, TimeWindow, Trigger, Window};
 use crate::error::Result;
 
-/// What an assigner may ask.
+/// The context of a [`WindowAssigner`].
 pub struct WindowAssignerContext<'a> {
     pub(crate) clock: &'a dyn Clock,
 }
 
 impl WindowAssignerContext<'_> {
-    /// Processing time now, in milliseconds.
+    /// Returns the current processing time, in milliseconds.
     pub fn current_processing_time(&self) -> Timestamp {
         self.clock.now_ms()
     }
 }
 
-/// Windows of one size that begin at `offset` and every `slide` before and after it, all in milliseconds.
+/// Fixed-size windows that start at `offset` plus any multiple of `slide`. All values are in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Aligned {
-    /// How long a window is.
+    /// The length of a window.
     pub size: i64,
-    /// From one window's start to the next.
+    /// The interval between the starts of consecutive windows.
     pub slide: i64,
-    /// A time at which a window starts.
+    /// The start time of any one window.
     pub offset: i64,
 }
 
 impl Aligned {
-    /// The start of the last window that `timestamp` is in.
+    /// Returns the start of the last window that contains `timestamp`.
     #[inline]
     pub fn last_start(&self, timestamp: Timestamp) -> Timestamp {
         TimeWindow::start_with_offset(timestamp, self.offset, self.slide)
@@ -59,20 +59,21 @@ impl Aligned {
     }
 }
 
-/// Aligned windows, and the function that names one.
+/// Aligned windows, and the conversion from a [`TimeWindow`] to the assigner's window type.
 pub type AlignedAs<W> = (Aligned, fn(TimeWindow) -> W);
 
-/// Says to which windows a record belongs.
+/// Assigns each record to zero or more windows.
 pub trait WindowAssigner<T>: Clone + Send + Sync + 'static {
-    /// What its windows are.
+    /// The type of the windows.
     type Window: Window;
-    /// What decides when they are emitted, unless told otherwise.
+    /// The trigger that is used unless the job sets another.
     type DefaultTrigger: Trigger<T, Self::Window>;
 
-    /// Adds the windows of a record to `windows`, which is empty. Its time is `Timestamp::MIN` when it has none.
+    /// Adds the record's windows to `windows`, which is empty. The timestamp is `Timestamp::MIN` if the
+    /// record has none.
     ///
     /// # Errors
-    /// When there are none for it, to fail the task.
+    /// Fails, and thereby fails the task, if the record cannot be assigned.
     fn assign_windows(
         &self,
         element: &T,
@@ -81,33 +82,34 @@ pub trait WindowAssigner<T>: Clone + Send + Sync + 'static {
         windows: &mut Vec<Self::Window>,
     ) -> Result;
 
-    /// The trigger that fits.
+    /// Returns the default trigger.
     fn default_trigger(&self) -> Self::DefaultTrigger;
 
-    /// Whether windows are in event time: then they end, and records are late, by the watermark.
+    /// Returns whether the windows are in event time, so that the watermark ends them and decides which
+    /// records are late.
     fn is_event_time(&self) -> bool;
 
-    /// Whether windows of one key merge.
+    /// Returns whether the windows of a key can merge, as session windows do.
     fn is_merging(&self) -> bool {
         false
     }
 
-    /// The window that two windows of one key become; `None` when they stay apart.
+    /// Returns the merged window, or `None` if the two windows stay separate.
     fn merge(&self, a: &Self::Window, b: &Self::Window) -> Option<Self::Window> {
         let _ = (a, b);
         None
     }
 
-    /// Some when [`WindowAssigner::assign_windows`] gives exactly these windows of event time, whatever the record: the operator then keeps
-    /// its state by window.
+    /// Returns `Some` if [`WindowAssigner::assign_windows`] assigns exactly these event-time windows,
+    /// regardless of the record's contents. The operator then stores state by window, which is faster.
     fn aligned(&self) -> Option<AlignedAs<Self::Window>> {
         None
     }
 
-    /// Called when the operator is opened.
+    /// Validates the assigner. Called when the operator is opened.
     ///
     /// # Errors
-    /// When it was made with arguments that make no sense.
+    /// Fails if the assigner's arguments are invalid.
     fn check(&self) -> Result {
         Ok(())
     }
@@ -166,13 +168,13 @@ macro_rules! fixed_windows {
 macro_rules! tumbling_windows {
     ($name:ident) => {
         impl $name {
-            /// Windows of this size.
+            /// Creates tumbling windows of the given size.
             pub fn of(size: Duration) -> Self {
                 Self::with_offset(size, Duration::ZERO)
             }
 
-            /// Windows of this size, one of which begins `offset` after midnight of 1970-01-01 UTC: days of a time zone 8
-            /// hours ahead of UTC begin at an offset of 16 hours.
+            /// Creates tumbling windows that are shifted by `offset` from the Unix epoch. For example, days
+            /// in UTC+8 have an offset of 16 hours.
             pub fn with_offset(size: Duration, offset: Duration) -> Self {
                 Self(Aligned { size: millis(size), slide: millis(size), offset: millis(offset) })
             }
@@ -183,12 +185,13 @@ macro_rules! tumbling_windows {
 macro_rules! sliding_windows {
     ($name:ident) => {
         impl $name {
-            /// Windows of this size, one every `slide`.
+            /// Creates windows of the given size that start every `slide`.
             pub fn of(size: Duration, slide: Duration) -> Self {
                 Self::with_offset(size, slide, Duration::ZERO)
             }
 
-            /// Windows of this size, one every `slide`, one of which begins `offset` after midnight of 1970-01-01 UTC.
+            /// Creates windows of the given size that start every `slide`, shifted by `offset` from the Unix
+            /// epoch.
             pub fn with_offset(size: Duration, slide: Duration, offset: Duration) -> Self {
                 Self(Aligned { size: millis(size), slide: millis(slide), offset: millis(offset) })
             }

@@ -1,4 +1,4 @@
-//! From a stream to its windows.
+//! The methods that create windowed streams: `window`, `count_window` and `window_all`.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ impl<T: Data, S: KeySelector<T>> KeyedStream<T, S>
 where
     S::Key: Sync,
 {
-    /// Cuts the records of each key into windows.
+    /// Groups the records of each key into the windows of `assigner`.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -53,7 +53,8 @@ where
         }
     }
 
-    /// Windows of `size` records each. What is left at the end is not emitted.
+    /// Groups the records of each key into tumbling windows of `size` records. An incomplete last window is
+    /// not emitted.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -70,7 +71,7 @@ where
         self.window(GlobalWindows).trigger(PurgingTrigger::of(CountTrigger::of(size)))
     }
 
-    /// Windows of the last `size` records, one every `slide` records.
+    /// Emits a window of each key's last `size` records after every `slide` records.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -89,7 +90,7 @@ where
     }
 }
 
-/// The one key of all records.
+/// The key selector of non-keyed windows. It maps every record to `()`.
 #[derive(Debug, Clone, Copy)]
 pub struct AllKeys;
 
@@ -104,7 +105,7 @@ impl<T> KeySelector<T> for AllKeys {
 }
 
 impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
-    /// Cuts all records into windows, whatever their key: in one subtask. A window's function gets the key `()`.
+    /// Groups all records into windows, in a single subtask. The window function receives the key `()`.
     ///
     /// ```
     /// # use streamkeeper_datastream::{StreamExecutionEnvironment, window::{GlobalWindows, CountTrigger}};

@@ -1,4 +1,4 @@
-//! Which records of a window are dropped when it is emitted.
+//! Evictors, which remove records from a window when it fires.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use super::time_window::millis;
 pub struct TimestampedValue<T> {
     /// The record.
     pub value: T,
-    /// Its event time, in milliseconds; `Timestamp::MIN` when it has none.
+    /// The event time in milliseconds, or `Timestamp::MIN` if the record has none.
     pub timestamp: Timestamp,
 }
 
-/// Removes records of a window, in the order in which they came, when its trigger has fired: before or after the window's
-/// function is applied. What is removed is gone for later firings as well. A window with an evictor keeps all its records.
+/// Removes records from a window when it fires, before or after the window function. Records are in arrival
+/// order, and evicted ones are also gone for later firings. A window with an evictor buffers all its records.
 pub trait Evictor<T, W: Window>: Clone + Send + Sync + 'static {
-    /// Removes records before the function sees them.
+    /// Evicts records before the window function runs.
     fn evict_before(&mut self, elements: &mut Vec<TimestampedValue<T>>, window: &W);
 
-    /// Removes records that the function has seen.
+    /// Evicts records after the window function has run.
     fn evict_after(&mut self, elements: &mut Vec<TimestampedValue<T>>, window: &W) {
         let _ = (elements, window);
     }
@@ -50,7 +50,7 @@ macro_rules! before_or_after {
     };
 }
 
-/// Keeps the last records, so many.
+/// An evictor that retains a fixed number of the most recent records.
 #[derive(Debug, Clone, Copy)]
 pub struct CountEvictor {
     max_count: usize,
@@ -58,12 +58,12 @@ pub struct CountEvictor {
 }
 
 impl CountEvictor {
-    /// Keeps `max_count` records.
+    /// Retains the last `max_count` records.
     pub fn of(max_count: usize) -> Self {
         Self { max_count, after: false }
     }
 
-    /// Evicts after the window's function instead of before it.
+    /// Evicts after the window function runs instead of before it, like Flink's `doEvictAfter`.
     pub fn after(self) -> Self {
         Self { after: true, ..self }
     }
@@ -76,7 +76,7 @@ impl CountEvictor {
 
 before_or_after!([], CountEvictor,);
 
-/// Keeps the records that are less than so long before the newest one, in event time.
+/// An evictor that retains the records within an event-time interval before the newest record.
 #[derive(Debug, Clone, Copy)]
 pub struct TimeEvictor {
     window_size: i64,
@@ -84,12 +84,12 @@ pub struct TimeEvictor {
 }
 
 impl TimeEvictor {
-    /// Keeps records for `window_size`.
+    /// Retains the records that are less than `window_size` older than the newest one.
     pub fn of(window_size: Duration) -> Self {
         Self { window_size: millis(window_size), after: false }
     }
 
-    /// Evicts after the window's function instead of before it.
+    /// Evicts after the window function runs instead of before it, like Flink's `doEvictAfter`.
     pub fn after(self) -> Self {
         Self { after: true, ..self }
     }
@@ -106,7 +106,7 @@ impl TimeEvictor {
 
 before_or_after!([], TimeEvictor,);
 
-/// Keeps the records that are nearer than a threshold to the last one.
+/// An evictor that retains the records whose distance to the last record is below a threshold.
 #[derive(Debug, Clone, Copy)]
 pub struct DeltaEvictor<F> {
     threshold: f64,
@@ -115,7 +115,7 @@ pub struct DeltaEvictor<F> {
 }
 
 impl<F> DeltaEvictor<F> {
-    /// Evicts those whose `delta` to the last record is `threshold` or more.
+    /// Evicts the records whose `delta` to the last record is at least `threshold`.
     pub fn of<T>(threshold: f64, delta: F) -> Self
     where
         F: Fn(&T, &T) -> f64 + Clone + Send + Sync + 'static,
@@ -123,7 +123,7 @@ impl<F> DeltaEvictor<F> {
         Self { threshold, delta, after: false }
     }
 
-    /// Evicts after the window's function instead of before it.
+    /// Evicts after the window function runs instead of before it, like Flink's `doEvictAfter`.
     pub fn after(self) -> Self {
         Self { after: true, ..self }
     }

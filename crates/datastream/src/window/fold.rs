@@ -1,6 +1,7 @@
-//! What a window holds, and what is emitted of it: a reduced record, an accumulator, or all records.
+//! Window contents (a reduced record, an accumulator, or all records), and how results are computed from
+//! them.
 //!
-//! Invariant: contents are `None` until the first record came, and after a purge.
+//! Invariant: the contents are `None` before the first record, and after a purge.
 
 use streamkeeper_dataflow::time::Timestamp;
 
@@ -13,28 +14,30 @@ use crate::collector::Collector;
 use crate::error::Result;
 use crate::process::TaskInfo;
 
-/// How records are gathered in a window.
+/// Accumulates the records of a window.
 pub trait Gather<T>: Clone + Send + Sync + 'static {
-    /// What a window holds.
+    /// The stored contents of a window.
     type Contents: Data;
-    /// What the window's function sees.
+    /// The input type of the window function.
     type View: Data;
 
     /// Adds a record.
     fn add(&mut self, contents: &mut Option<Self::Contents>, value: T, timestamp: Timestamp);
 
-    /// What a window holds whose records were all evicted; `None`: nothing is emitted of it, or a list without records.
+    /// Returns the contents of a window whose records were all evicted: an empty list, or `None` to emit
+    /// nothing.
     fn empty(&self) -> Option<Self::Contents> {
         None
     }
 
-    /// The contents of two windows that merge; those of `a` began earlier.
+    /// Merges the contents of two windows. `a` belongs to the earlier window.
     fn merge(&mut self, a: Self::Contents, b: Self::Contents) -> Self::Contents;
 
-    /// Calls `with` with what the function sees, unless there is nothing. Takes the contents unless they are to be kept.
+    /// Calls `with` with the window function's input, unless the window is empty. Consumes the contents
+    /// unless they must be retained.
     ///
     /// # Errors
-    /// Those of `with`.
+    /// Returns the error of `with`.
     fn view(
         &mut self,
         contents: &mut Option<Self::Contents>,
@@ -42,7 +45,7 @@ pub trait Gather<T>: Clone + Send + Sync + 'static {
         with: impl FnOnce(&[Self::View]) -> Result,
     ) -> Result;
 
-    /// As [`Gather::view`], for who wants to own the one value.
+    /// Like [`Gather::view`], but returns the single value by ownership.
     fn take(&mut self, contents: &mut Option<Self::Contents>, keep: bool) -> Option<Self::View>;
 }
 
@@ -52,7 +55,7 @@ fn taken<C: Clone>(contents: &mut Option<C>, keep: bool) -> Option<C> {
     if keep { contents.clone() } else { contents.take() }
 }
 
-/// Records reduced to one.
+/// Accumulates a window with a reduce function.
 #[derive(Clone)]
 pub struct Reduced<F>(pub(crate) F);
 
@@ -84,7 +87,7 @@ impl<T: Data, F: FnMut(T, T) -> T + Clone + Send + Sync + 'static> Gather<T> for
     }
 }
 
-/// Records added to an accumulator.
+/// Accumulates a window with an aggregate function.
 #[derive(Clone)]
 pub struct Aggregated<A>(pub(crate) A);
 
@@ -122,7 +125,7 @@ impl<A: AggregateFunction> Gather<A::In> for Aggregated<A> {
     }
 }
 
-/// All records, in the order in which they came.
+/// Buffers all records of a window, in arrival order.
 #[derive(Debug, Clone, Copy)]
 pub struct Listed;
 
@@ -156,17 +159,17 @@ impl<T: Data> Gather<T> for Listed {
     }
 }
 
-/// What a window holds, and what is made of it when it is emitted.
+/// Accumulates the records of a window, and computes the results when it fires.
 pub trait WindowFold<K, W, T>: Clone + Send + Sync + 'static {
-    /// What a window holds.
+    /// The stored contents of a window.
     type Contents: Data;
-    /// What is emitted.
+    /// The type of the output records.
     type Out: Data;
 
     /// Called once in each subtask.
     ///
     /// # Errors
-    /// Those of the function.
+    /// Returns the error of the window function.
     fn open(&mut self, info: &TaskInfo) -> Result {
         let _ = info;
         Ok(())
@@ -175,7 +178,7 @@ pub trait WindowFold<K, W, T>: Clone + Send + Sync + 'static {
     /// Declares the states of the function.
     ///
     /// # Errors
-    /// Those of the function.
+    /// Returns the error of the window function.
     fn declare_state(&mut self, states: &mut WindowStates<'_, K, W>) -> Result {
         let _ = states;
         Ok(())
@@ -184,18 +187,19 @@ pub trait WindowFold<K, W, T>: Clone + Send + Sync + 'static {
     /// Adds a record.
     fn add(&mut self, contents: &mut Option<Self::Contents>, value: T, timestamp: Timestamp);
 
-    /// What a window holds whose records were all evicted; `None`: nothing is emitted of it, or a list without records.
+    /// Returns the contents of a window whose records were all evicted: an empty list, or `None` to emit
+    /// nothing.
     fn empty(&self) -> Option<Self::Contents> {
         None
     }
 
-    /// The contents of two windows that merge; those of `a` began earlier.
+    /// Merges the contents of two windows. `a` belongs to the earlier window.
     fn merge(&mut self, a: Self::Contents, b: Self::Contents) -> Self::Contents;
 
-    /// Emits the window. Takes the contents unless they are to be kept.
+    /// Emits the window's results. Consumes the contents unless they must be retained.
     ///
     /// # Errors
-    /// Those of the function.
+    /// Returns the error of the window function.
     fn fire(
         &mut self,
         key: &K,
@@ -206,7 +210,7 @@ pub trait WindowFold<K, W, T>: Clone + Send + Sync + 'static {
     ) -> Result;
 }
 
-/// Records gathered by `G`, seen by the function `F`.
+/// A window fold that accumulates with `G`, and emits with the function `F`.
 #[derive(Debug, Clone, Copy)]
 pub struct Folded<G, F> {
     pub(crate) gather: G,
@@ -246,7 +250,7 @@ impl<K, W, T, G: Gather<T>> WindowFold<K, W, T> for Folded<G, PassThrough> {
     }
 }
 
-/// A [`ProcessWindowFunction`] as it stands behind a gathering.
+/// Adapts a [`ProcessWindowFunction`] for use in a window fold.
 #[derive(Debug, Clone, Copy)]
 pub struct Processed<F>(pub(crate) F);
 
@@ -292,7 +296,7 @@ where
     }
 }
 
-/// What a window holds with an evictor: all records, to which `fold` is applied when it is emitted.
+/// A window fold with an evictor: it buffers all records, and applies `fold` when the window fires.
 #[derive(Debug, Clone, Copy)]
 pub struct Evicted<E, F> {
     pub(crate) evictor: E,
@@ -347,16 +351,16 @@ where
     }
 }
 
-/// Whether windows have an evictor: [`NoEvictor`], or [`Evict`].
+/// A type-level option for an evictor: [`NoEvictor`] or [`Evict`].
 pub trait Eviction<T, W>: Clone + Send + Sync + 'static {
-    /// What a window holds then, given what it would hold without.
+    /// The window fold `F` with the evictor, if any, added.
     type Fold<K: 'static, F: WindowFold<K, W, T>>: WindowFold<K, W, T, Out = F::Out>;
 
     /// Adds the evictor.
     fn fold<K: 'static, F: WindowFold<K, W, T>>(self, fold: F) -> Self::Fold<K, F>;
 }
 
-/// Nothing is evicted.
+/// Marks a windowed stream without an evictor.
 #[derive(Debug, Clone, Copy)]
 pub struct NoEvictor;
 
@@ -368,7 +372,7 @@ impl<T, W> Eviction<T, W> for NoEvictor {
     }
 }
 
-/// An evictor decides.
+/// Marks a windowed stream with the evictor `E`.
 #[derive(Debug, Clone, Copy)]
 pub struct Evict<E>(pub(crate) E);
 

@@ -1,4 +1,4 @@
-//! What is applied to a window that is emitted.
+//! Window functions, and their context.
 
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
@@ -11,7 +11,8 @@ use crate::error::Result;
 use crate::process::{ProcessContext, TaskInfo};
 use crate::state::ValueState;
 
-/// What a window's function may ask and do. It can do all that a [`ProcessContext`] can; its timestamp is the window's.
+/// The context of a window function: the window and its state. It dereferences to a [`ProcessContext`] with
+/// the window's timestamp.
 pub struct WindowContext<'a, W> {
     pub(crate) window: &'a W,
     pub(crate) process: ProcessContext<'a>,
@@ -19,25 +20,25 @@ pub struct WindowContext<'a, W> {
 }
 
 impl<W> WindowContext<'_, W> {
-    /// The window that is emitted.
+    /// Returns the window that is firing.
     pub fn window(&self) -> &W {
         self.window
     }
 }
 
 impl<'a, W: Window> WindowContext<'a, W> {
-    /// What the function keeps for the key across its windows: Flink's `globalState()`.
+    /// Returns per-key state that is shared by all windows of the key, like Flink's `globalState()`.
     ///
     /// # Errors
-    /// When it was not [declared](ProcessWindowFunction::declare_state) under this name and type.
+    /// Fails if the state was not [declared](ProcessWindowFunction::declare_state) with this name and type.
     pub fn global_state<V: Data>(&self, name: &str) -> Result<&'a ValueState<V>> {
         Ok(Declared::global(self.states, name)?)
     }
 
-    /// What the function keeps for the key and this window, which may be emitted several times: Flink's `windowState()`.
+    /// Returns state for this key and window that persists between its firings, like Flink's `windowState()`.
     ///
     /// # Errors
-    /// As for [`WindowContext::global_state`].
+    /// Fails if the state was not [declared](ProcessWindowFunction::declare_state) with this name and type.
     pub fn window_state<V: Data>(&self, name: &str) -> Result<WindowState<'a, W, V>> {
         Ok(Declared::of_window(self.states, name, self.window)?)
     }
@@ -57,7 +58,7 @@ impl<W> DerefMut for WindowContext<'_, W> {
     }
 }
 
-/// A function of a window: of all its records, or of the one value that was reduced or aggregated of them.
+/// Computes the results of a window, from all its records or from its single reduced or aggregated value.
 ///
 /// ```
 /// use std::time::Duration;
@@ -86,19 +87,20 @@ impl<W> DerefMut for WindowContext<'_, W> {
 /// }
 /// ```
 pub trait ProcessWindowFunction<K, W, T>: Clone + Send + Sync + 'static {
-    /// What it emits.
+    /// The type of the output records.
     type Out: Data;
 
     /// Called once in each subtask, before the first window.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn open(&mut self, info: &TaskInfo) -> Result {
         let _ = info;
         Ok(())
     }
 
-    /// Declares the states that [`WindowContext::global_state`] and [`WindowContext::window_state`] give. Called once in each subtask, after `open`.
+    /// Declares the states that [`WindowContext::global_state`] and [`WindowContext::window_state`] return.
+    /// Called once in each subtask, after `open`.
     ///
     /// ```
     /// use streamkeeper_datastream::window::{ProcessWindowFunction, TimeWindow, WindowContext, WindowStates};
@@ -125,16 +127,16 @@ pub trait ProcessWindowFunction<K, W, T>: Clone + Send + Sync + 'static {
     /// ```
     ///
     /// # Errors
-    /// Those of the declarations, or any, to fail the task.
+    /// Any error, such as an invalid state declaration, fails the task.
     fn declare_state(&mut self, states: &mut WindowStates<'_, K, W>) -> Result {
         let _ = states;
         Ok(())
     }
 
-    /// Called when a window is emitted. What is collected carries the window's last millisecond as its event time.
+    /// Called when a window fires. The output's timestamp is the window's last millisecond.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn process(
         &mut self,
         key: &K,
@@ -144,7 +146,7 @@ pub trait ProcessWindowFunction<K, W, T>: Clone + Send + Sync + 'static {
     ) -> Result;
 }
 
-/// A closure of key, window and records.
+/// Adapts a closure over the key, the window and all its records.
 pub struct Apply<F, O>(F, PhantomData<fn() -> O>);
 
 impl<F, O> Apply<F, O> {
@@ -178,7 +180,7 @@ where
     }
 }
 
-/// A closure of key, window and the one value.
+/// Adapts a closure over the key, the window and its single value.
 pub struct ApplyOne<F, O>(F, PhantomData<fn() -> O>);
 
 impl<F, O> ApplyOne<F, O> {
@@ -212,6 +214,6 @@ where
     }
 }
 
-/// Emits the one value as it is.
+/// Emits the window's single value unchanged.
 #[derive(Debug, Clone, Copy)]
 pub struct PassThrough;

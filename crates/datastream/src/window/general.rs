@@ -1,8 +1,8 @@
-//! The operator of all windows: any assigner, any trigger, windows that merge.
+//! The general window operator, for any assigner and trigger, including merging windows.
 //!
-//! Invariants: a window of event time is cleaned up when the watermark reaches its last millisecond plus the allowed lateness, one of
-//! processing time when the clock reaches its last millisecond, and takes no record after that. A timer of a window that was merged
-//! into another does nothing.
+//! Invariants: an event-time window is cleaned up when the watermark reaches its last millisecond plus the
+//! allowed lateness, and a processing-time window when the clock reaches its last millisecond. It accepts no
+//! records after that. Timers of a window that was merged into another are ignored.
 
 use std::borrow::Borrow;
 
@@ -21,7 +21,7 @@ use crate::key::{Key, KeyHash, KeySelector};
 use crate::state::TimeDomain;
 use crate::state::cold::Cold;
 
-/// See the module.
+/// The general window operator, which stores windows by key and uses timers.
 pub(crate) struct GeneralWindows<T, K, A, G, C>
 where
     A: WindowAssigner<T>,
@@ -39,7 +39,7 @@ where
     pub(crate) existing: Vec<A::Window>,
 }
 
-/// A window's trigger context; a macro, so that only these fields are borrowed.
+/// Builds a window's trigger context. It is a macro so that only these fields are borrowed.
 macro_rules! context {
     ($around:expr, $timers:expr, $of_key:expr, $slot:expr, $live:expr) => {
         TriggerContext {

@@ -1,6 +1,6 @@
-//! Joins of windows: the records of two streams that have the same key and are in the same window.
+//! Window joins and co-groups: the records of two streams that share a key and a window.
 //!
-//! Both streams are tagged, united and keyed, and go through the window operator as one.
+//! The streams are tagged, unioned and keyed, and then pass through one window operator.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -19,16 +19,16 @@ use crate::keyed::Keyed;
 use crate::side::OutputTag;
 use crate::stream::DataStream;
 
-/// A record of one of two streams: what assigners, triggers and evictors of a join see.
+/// A record of either input of a window join, as its assigner, trigger and evictor see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Tagged<A, B> {
-    /// Of the stream on which the join was called.
+    /// A record of the stream on which `join` or `co_group` was called.
     First(A),
-    /// Of the other.
+    /// A record of the other stream.
     Second(B),
 }
 
-/// The keys of both streams.
+/// The key selector for the tagged union of both streams.
 #[derive(Clone)]
 pub struct UnionKey<F, G> {
     first: F,
@@ -53,15 +53,15 @@ where
     }
 }
 
-/// Which function ends the description.
+/// Marks a builder for a window join.
 #[derive(Debug, Clone, Copy)]
 pub struct Join;
 
-/// Which function ends the description.
+/// Marks a builder for a window co-group.
 #[derive(Debug, Clone, Copy)]
 pub struct CoGroup;
 
-/// Two streams that are to be joined by key and window; `H` says how.
+/// A window join or co-group that still needs its keys. `H` marks which of the two it is.
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct TwoStreams<A: Data, B: Data, H> {
     first: DataStream<A>,
@@ -69,20 +69,20 @@ pub struct TwoStreams<A: Data, B: Data, H> {
     how: PhantomData<H>,
 }
 
-/// Two streams that are to be joined.
+/// A window join that still needs its keys. Created by [`DataStream::join`].
 pub type JoinedStreams<A, B> = TwoStreams<A, B, Join>;
 
-/// Two streams that are to be grouped.
+/// A window co-group that still needs its keys. Created by [`DataStream::co_group`].
 pub type CoGroupedStreams<A, B> = TwoStreams<A, B, CoGroup>;
 
-/// Two streams, and the key of the first.
+/// A window join or co-group that has the key of its first stream.
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct Where<A: Data, B: Data, F, H> {
     streams: TwoStreams<A, B, H>,
     key: F,
 }
 
-/// Two streams, and the keys of both.
+/// A window join or co-group that has both keys, and still needs its window assigner.
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct EqualTo<A: Data, B: Data, F, G, H> {
     streams: TwoStreams<A, B, H>,
@@ -90,7 +90,7 @@ pub struct EqualTo<A: Data, B: Data, F, G, H> {
 }
 
 impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
-    /// Joins with another stream: each pair of records that have the same key and are in the same window.
+    /// Starts a window join, which pairs the records of two streams that share a key and a window.
     ///
     /// ```
     /// # use streamkeeper_datastream::{StreamExecutionEnvironment, window::{CountTrigger, GlobalWindows}};
@@ -113,7 +113,8 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
         TwoStreams { first: self.shared(), second: other.shared(), how: PhantomData }
     }
 
-    /// Groups with another stream: all records of both that have the same key and are in the same window, also where one has none.
+    /// Starts a window co-group, which groups the records of two streams by key and window, even if one side
+    /// is empty.
     ///
     /// ```
     /// # use streamkeeper_datastream::{StreamExecutionEnvironment, window::{CountTrigger, GlobalWindows}};
@@ -141,7 +142,7 @@ impl<T: Data, P: Pipeline<Out = T>> DataStream<T, P> {
 }
 
 impl<A: Data, B: Data, H> TwoStreams<A, B, H> {
-    /// The key of the first stream's records.
+    /// Sets the key selector of the first stream.
     pub fn where_<K: Key, F>(self, key: F) -> Where<A, B, F, H>
     where
         F: Fn(&A) -> K + Clone + Send + Sync + 'static,
@@ -151,7 +152,7 @@ impl<A: Data, B: Data, H> TwoStreams<A, B, H> {
 }
 
 impl<A: Data, B: Data, F, H> Where<A, B, F, H> {
-    /// The key of the second stream's records.
+    /// Sets the key selector of the second stream.
     pub fn equal_to<K: Key, G>(self, key: G) -> EqualTo<A, B, F, G, H>
     where
         F: Fn(&A) -> K,
@@ -167,7 +168,7 @@ where
     F: Fn(&A) -> K + Clone + Send + Sync + 'static,
     G: Fn(&B) -> K + Clone + Send + Sync + 'static,
 {
-    /// Cuts both streams into windows.
+    /// Sets the window assigner for both streams.
     pub fn window<W>(
         self,
         assigner: W,
@@ -182,7 +183,7 @@ where
     }
 }
 
-/// The windows of two streams. See [`WindowedStream`] for the settings.
+/// A window join or co-group that still needs its function. It has the same settings as [`WindowedStream`].
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct WithWindow<A: Data, B: Data, S: KeySelector<Tagged<A, B>>, W, G, E, H> {
     windowed: WindowedStream<Tagged<A, B>, S, W, G, E>,
@@ -197,7 +198,7 @@ where
     S::Key: Sync,
     W: WindowAssigner<Tagged<A, B>>,
 {
-    /// As [`WindowedStream::trigger`].
+    /// Replaces the assigner's default trigger, like [`WindowedStream::trigger`].
     pub fn trigger<X>(self, trigger: X) -> WithWindow<A, B, S, W, X, E, H>
     where
         X: Trigger<Tagged<A, B>, W::Window>,
@@ -205,7 +206,7 @@ where
         WithWindow { windowed: self.windowed.trigger(trigger), how: PhantomData }
     }
 
-    /// As [`WindowedStream::evictor`].
+    /// Sets an evictor, like [`WindowedStream::evictor`].
     pub fn evictor<X>(self, evictor: X) -> WithWindow<A, B, S, W, G, Evict<X>, H>
     where
         X: Evictor<Tagged<A, B>, W::Window>,
@@ -213,18 +214,18 @@ where
         WithWindow { windowed: self.windowed.evictor(evictor), how: PhantomData }
     }
 
-    /// As [`WindowedStream::allowed_lateness`].
+    /// Sets how long a window accepts late records, like [`WindowedStream::allowed_lateness`].
     pub fn allowed_lateness(self, lateness: Duration) -> Self {
         Self { windowed: self.windowed.allowed_lateness(lateness), ..self }
     }
 
-    /// As [`WindowedStream::side_output_late_data`].
+    /// Sends late records to a side output, like [`WindowedStream::side_output_late_data`].
     pub fn side_output_late_data(self, tag: &OutputTag<Tagged<A, B>>) -> Self {
         Self { windowed: self.windowed.side_output_late_data(tag), ..self }
     }
 }
 
-/// What comes of the windows of two streams, with the function `F`.
+/// The output stream of a window join or co-group with the function `F`.
 type TwoResults<A, B, S, W, G, E, F, O> = DataStream<
     O,
     Keyed<
@@ -252,7 +253,8 @@ where
     G: Trigger<Tagged<A, B>, W::Window>,
     E: Eviction<Tagged<A, B>, W::Window>,
 {
-    /// Makes a record of each pair of records of a key in a window. A record without a partner gives nothing.
+    /// Maps each pair of records that share a key and a window to one record. This is an inner join:
+    /// unmatched records emit nothing.
     pub fn apply<O, F>(self, function: F) -> TwoResults<A, B, S, W, G, E, Pairs<F>, O>
     where
         O: Data,
@@ -261,7 +263,8 @@ where
         self.windowed.fold("Window Join", Both { function: Pairs(function), out: PhantomData })
     }
 
-    /// As [`WithWindow::apply`], for a function that makes any number of records of a pair: Flink's `FlatJoinFunction`.
+    /// Maps each pair of records that share a key and a window to zero or more records, like Flink's
+    /// `FlatJoinFunction`.
     pub fn apply_with<O, F>(self, function: F) -> TwoResults<A, B, S, W, G, E, PairsWith<F>, O>
     where
         O: Data,
@@ -281,7 +284,7 @@ where
     G: Trigger<Tagged<A, B>, W::Window>,
     E: Eviction<Tagged<A, B>, W::Window>,
 {
-    /// Gives the records of a key in a window to a closure: those of the first stream, and those of the second.
+    /// Calls a closure for each key and window, with the records of the first stream and those of the second.
     pub fn apply<O, F>(self, function: F) -> TwoResults<A, B, S, W, G, E, Groups<F>, O>
     where
         O: Data,
@@ -291,13 +294,13 @@ where
     }
 }
 
-/// Makes results of the records of both streams.
+/// Computes the results of a window join or co-group from the records of both streams.
 pub trait BothFn<A, B, O>: Clone + Send + Sync + 'static {
-    /// Called for a key in a window.
+    /// Called once for each key and window.
     fn call(&mut self, first: &[A], second: &[B], out: &mut Collector<O>);
 }
 
-/// A function of each pair.
+/// Adapts a closure that maps each joined pair to one record.
 #[derive(Debug, Clone, Copy)]
 pub struct Pairs<F>(F);
 
@@ -309,7 +312,7 @@ impl<A, B, O, F: FnMut(&A, &B) -> O + Clone + Send + Sync + 'static> BothFn<A, B
     }
 }
 
-/// A function of each pair that emits what it wants.
+/// Adapts a closure that emits any number of records for each joined pair.
 #[derive(Debug, Clone, Copy)]
 pub struct PairsWith<F>(F);
 
@@ -324,7 +327,7 @@ where
     }
 }
 
-/// A function of all records.
+/// Adapts a co-group closure.
 #[derive(Debug, Clone, Copy)]
 pub struct Groups<F>(F);
 
@@ -337,7 +340,7 @@ where
     }
 }
 
-/// The records of both streams in a window, each in the order in which they came.
+/// The window fold of a join or co-group. It buffers the records of each stream in arrival order.
 pub struct Both<F, O> {
     function: F,
     out: PhantomData<fn() -> O>,

@@ -1,6 +1,6 @@
-//! Which windows of a key become one: the core of merging windows.
+//! The merge logic for the windows of one key.
 //!
-//! Invariant: the windows of a key are such that no two of them merge; adding one keeps it so.
+//! Invariant: no two windows of a key can be merged. Adding a window preserves this.
 
 /// What becomes of a new window: the window that it and those at the indices `merged` of `existing` become. None are
 /// named when it stays alone, and the one when it is, or lies within, an existing one.

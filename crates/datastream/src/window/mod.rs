@@ -1,8 +1,9 @@
-//! Windows: a stream cut into finite pieces, and what is made of each.
+//! Windows, which split a stream into finite groups of records.
 //!
-//! [`KeyedStream::window`](crate::KeyedStream::window) takes an assigner, which says to which windows a record belongs. A window
-//! is emitted when its trigger says so, by default when the watermark (or the clock) has passed its end; an evictor may drop some of
-//! its records before. What a window holds is a reduced record, an accumulator, or all its records, as its function needs.
+//! [`KeyedStream::window`](crate::KeyedStream::window) takes an assigner, which assigns each record to
+//! windows. A trigger decides when a window fires: by default, when the watermark or the clock passes its
+//! end. An evictor may remove records first. Depending on its function, a window stores a reduced record, an
+//! accumulator, or all its records.
 //!
 //! ```
 //! use std::time::Duration;
@@ -22,16 +23,21 @@
 //! # Ok::<(), streamkeeper_datastream::Error>(())
 //! ```
 //!
-//! Results carry the last millisecond of their window as their event time, so that windows can follow windows. A record that comes
-//! after its window's end and the allowed lateness is late: it is dropped and counted (`numLateRecordsDropped`), or goes to a side output.
+//! A result's timestamp is the last millisecond of its window, so windows can be chained. A record that
+//! arrives after its window's end plus the allowed lateness is late: it is dropped and counted
+//! (`numLateRecordsDropped`), or sent to a side output.
 //!
-//! - [`WindowAssigner`]s: tumbling and sliding windows and sessions of both clocks, [`GlobalWindows`]
-//! - [`Trigger`]s: [`EventTimeTrigger`], [`ProcessingTimeTrigger`], [`CountTrigger`], [`DeltaTrigger`], continuous and purging ones
+//! - [`WindowAssigner`]s: tumbling, sliding and session windows in event or processing time, and
+//!   [`GlobalWindows`]
+//! - [`Trigger`]s: [`EventTimeTrigger`], [`ProcessingTimeTrigger`], [`CountTrigger`], [`DeltaTrigger`], and
+//!   continuous and purging triggers
 //! - [`Evictor`]s: [`CountEvictor`], [`TimeEvictor`], [`DeltaEvictor`]
-//! - [`WindowedStream`]: settings and functions; [`ProcessWindowFunction`]; [`JoinedStreams`] and [`CoGroupedStreams`]
+//! - [`WindowedStream`] and [`ProcessWindowFunction`]: settings and window functions
+//! - [`JoinedStreams`] and [`CoGroupedStreams`]: window joins
 //!
-//! Two operators do the work. Aligned windows of event time with the default trigger and no evictor, the common case, are kept
-//! as panes: one map of keys per window, emitted and dropped whole, without timers. All others are kept by key, with timers.
+//! There are two operators. In the common case, aligned event-time windows with the default trigger and no
+//! evictor, each window is a pane: one map of keys that is emitted and dropped as a whole, without timers.
+//! All other windows are stored by key, with timers.
 mod aligned;
 mod assigner;
 mod entry;

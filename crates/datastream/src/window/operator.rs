@@ -1,7 +1,7 @@
-//! The window operator: its stage, and what both ways to run it share.
+//! The window operator's stage, and the code that its aligned and general implementations share.
 //!
-//! Invariant: the watermark is in the checkpoint, with each key group, so that what was late before a restore is late after it, and what
-//! has fired does not fire again.
+//! Invariant: the watermark is checkpointed with each key group, so a restore neither accepts records that
+//! were late nor fires a window again.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ use crate::state::cold::{Cold, Hot, Room};
 /// The name of the state that holds the windows.
 pub(crate) const CONTENTS: &str = "window-contents";
 
-/// What surrounds the windows of a subtask: records of `T` come in, records of `O` go out.
+/// The function, output and runtime services that the windows of a subtask share. `T` is the input type and
+/// `O` the output type.
 pub(crate) struct Around<K, W, T, O> {
     pub(crate) runtime: Runtime,
     pub(crate) out: Collector<O>,
@@ -131,7 +132,7 @@ where
     }
 }
 
-/// The window operator at work.
+/// The instance of the window operator in one subtask.
 pub struct WindowLogic<T, S, A, G, F>
 where
     S: KeySelector<T>,
@@ -172,7 +173,7 @@ where
     }
 }
 
-/// Which of the two operators runs: they give the same results where both can.
+/// The implementation in use. Both give the same results where both apply.
 #[expect(clippy::large_enum_variant, reason = "a subtask has one")]
 enum Kind<T, S, A, G, F>
 where

@@ -1,7 +1,7 @@
-//! Aligned windows of event time as panes: one map of keys per window, emitted and dropped whole.
+//! Panes, which store aligned event-time windows: one map of keys per window, emitted and dropped as a whole.
 //!
-//! Invariants: panes are in order of their starts; within a pane, keys are in the order in which they came, so that the same
-//! input gives the same output while all fit into memory. A key's contents are in the pane's entries or on its disk, never both.
+//! Invariants: panes are ordered by start time. Within a pane, keys are in arrival order, so the output is
+//! deterministic while nothing is spilled. A key's contents are either in memory or on disk, never both.
 
 use std::borrow::Borrow;
 use std::collections::VecDeque;
@@ -18,10 +18,10 @@ use crate::Data;
 use crate::key::Key;
 use crate::state::cold::{Choice, Disk, Hot, Leaving, Measured, Sample, decode, heap_bytes};
 
-/// The start of a window, and what it holds by key: as a checkpoint has it, and a disk.
+/// A window's start and its contents by key, as stored in checkpoints and spill files.
 pub(crate) type SavedPane<K, C> = (Timestamp, Vec<(K, C)>);
 
-/// What one window holds, by key.
+/// The contents of one window, by key.
 pub(crate) struct Pane<K, C> {
     /// When the window starts.
     pub(crate) start: Timestamp,
@@ -72,7 +72,7 @@ impl<K: Hash + Eq, C> Pane<K, C> {
     }
 }
 
-/// A pane, with what finds its keys.
+/// A pane together with the hasher of its keys.
 pub(crate) struct Hashed<'a, K, C>(pub(crate) &'a mut Pane<K, C>, pub(crate) &'a RandomState);
 
 impl<K: Key, C: Data> Hashed<'_, K, C> {

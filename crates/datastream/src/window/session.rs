@@ -1,4 +1,4 @@
-//! Windows that are not of a fixed size: sessions, which grow with each record and merge, and the one that holds everything.
+//! Session windows, which grow and merge, and global windows.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use super::{
 };
 use crate::error::Result;
 
-/// How long after a record a session lasts.
+/// The inactivity gap that ends a session.
 pub trait SessionGap<T>: Clone + Send + Sync + 'static {
-    /// The gap for this record.
+    /// Returns the gap after this record.
     fn gap(&self, element: &T) -> Duration;
 }
 
@@ -25,7 +25,7 @@ impl<T> SessionGap<T> for Duration {
     }
 }
 
-/// A gap that depends on the record.
+/// A session gap that a function computes from each record.
 #[derive(Debug, Clone, Copy)]
 pub struct DynamicGap<F>(F);
 
@@ -43,14 +43,14 @@ macro_rules! sessions {
         pub struct $name<G = Duration>(G);
 
         impl $name {
-            /// A session ends when nothing has come for `gap`.
+            /// Creates session windows that end after `gap` without records.
             pub fn with_gap(gap: Duration) -> Self {
                 Self(gap)
             }
         }
 
         impl<F> $name<DynamicGap<F>> {
-            /// A session ends when nothing has come for as long as its records say.
+            /// Creates session windows whose gap is computed from each record.
             pub fn with_dynamic_gap<T>(gap: F) -> Self
             where
                 F: Fn(&T) -> Duration + Clone + Send + Sync + 'static,
@@ -116,9 +116,10 @@ sessions! {
     ProcessingTimeSessionWindows, ProcessingTimeTrigger, false, |_timestamp, context| context.current_processing_time()
 }
 
-/// One window per key, that never ends: useful with a trigger of its own, since by default nothing is ever emitted.
+/// Assigns all records of a key to one window that never ends. The default trigger never fires, so set a
+/// custom trigger.
 ///
-/// With [`EventTimeTrigger`] it is emitted at the end of a bounded input.
+/// With [`EventTimeTrigger`], the window fires at the end of a bounded input.
 ///
 /// ```
 /// use streamkeeper_datastream::StreamExecutionEnvironment;

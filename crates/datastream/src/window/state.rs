@@ -1,6 +1,8 @@
-//! What a window's function keeps beside the window's contents: for a key across its windows, and for one window across the times that it is emitted.
+//! The state of a window function, apart from the window contents: per key across windows, and per window
+//! across firings.
 //!
-//! Invariant: what is kept for a window goes when the window does, by a timer of its own, whichever operator has the window.
+//! Invariant: a dedicated timer clears per-window state when the window is cleaned up, in both window
+//! operators.
 
 use std::any::{Any, type_name};
 
@@ -14,7 +16,8 @@ use crate::error::{Result, operator_error};
 use crate::key::Key;
 use crate::state::{StateBackend, StateDescriptor, TimeDomain, ValueState};
 
-/// Where a window's function declares its states, once per subtask: see [`ProcessWindowFunction::declare_state`](super::ProcessWindowFunction::declare_state).
+/// The context in which a window function declares its states, once per subtask. See
+/// [`ProcessWindowFunction::declare_state`](super::ProcessWindowFunction::declare_state).
 pub struct WindowStates<'a, K, W> {
     backend: &'a mut StateBackend<K>,
     declared: &'a mut Declared<W>,
@@ -22,10 +25,11 @@ pub struct WindowStates<'a, K, W> {
 }
 
 impl<K: Key + Sync, W: Window> WindowStates<'_, K, W> {
-    /// One value per key, whatever the window. It stays until it is cleared, or its time to live has passed.
+    /// Declares a state with one value per key, shared by all windows. It remains until it is cleared or its
+    /// TTL expires.
     ///
     /// # Errors
-    /// When the name is taken, or the checkpoint has the state under another type.
+    /// Fails if the name is already in use, or the checkpoint has the state with an incompatible type.
     pub fn global_state<V: Data>(&mut self, state: impl Into<StateDescriptor>) -> Result {
         let mut state = state.into();
         let name = state.name.clone();
@@ -34,10 +38,11 @@ impl<K: Key + Sync, W: Window> WindowStates<'_, K, W> {
         Ok(())
     }
 
-    /// One value per key and window. It goes when the window does.
+    /// Declares a state with one value per key and window. It is cleared with the window.
     ///
     /// # Errors
-    /// As for [`WindowStates::global_state`]; and for windows that merge, as in Flink.
+    /// Fails if the name is already in use, or the checkpoint has the state with an incompatible type. As in
+    /// Flink, merging windows do not support it.
     pub fn window_state<V: Data>(&mut self, name: &str) -> Result {
         if self.is_merging {
             return Err(Box::new(OperatorError::fatal(format!(
@@ -50,32 +55,32 @@ impl<K: Key + Sync, W: Window> WindowStates<'_, K, W> {
     }
 }
 
-/// One value of the key and the window that is emitted.
+/// State with one value for the current key and window.
 pub struct WindowState<'a, W, V> {
     all: &'a ValueState<Vec<(W, V)>>,
     window: &'a W,
 }
 
 impl<W: Window, V: Data> WindowState<'_, W, V> {
-    /// The value.
+    /// Returns a clone of the value for the current key and window.
     pub fn value(&self) -> Option<V> {
         self.all.get()?.iter().find(|(window, _)| window == self.window).map(|(_, value)| value.clone())
     }
 
-    /// Sets the value.
+    /// Sets the value for the current key and window.
     pub fn update(&self, value: V) {
         let mut all = self.all.get_or_insert_with(Vec::new);
         all.retain(|(window, _)| window != self.window);
         all.push((self.window.clone(), value));
     }
 
-    /// Removes the value.
+    /// Removes the value for the current key and window.
     pub fn clear(&self) {
         self.all.forget(&|window| window == self.window);
     }
 }
 
-/// A state by window, whatever its values are.
+/// A type-erased per-window state.
 trait OfWindows<W>: Any {
     /// Whether the current key has a value for a window.
     fn has(&self, window: &W) -> bool;
@@ -100,7 +105,7 @@ impl<W: Window, V: Data> OfWindows<W> for ValueState<Vec<(W, V)>> {
     }
 }
 
-/// The states of a function, by their names. They are few.
+/// The declared states of a window function. There are few, so lookup by name is linear.
 pub(super) struct Declared<W> {
     global: Vec<(String, Box<dyn Any>)>,
     of_windows: Vec<(String, Box<dyn OfWindows<W>>)>,
@@ -133,7 +138,7 @@ fn undeclared<V>(kind: &str, name: &str) -> OperatorError {
     ))
 }
 
-/// When windows are over.
+/// Decides when a window is cleaned up.
 #[derive(Clone, Copy)]
 pub(super) struct Lifetime {
     pub(super) domain: TimeDomain,

@@ -1,7 +1,8 @@
-//! The windows of each key, with what they hold, what their trigger remembers, and their timers.
+//! The store of the general window operator: each key's windows, with their contents, trigger state and
+//! timers.
 //!
-//! Invariants: a key has a slot as long as it has windows or timers; timers name their key by its slot, so that setting one copies no
-//! key. All of it is written by key group.
+//! Invariants: a key has a slot as long as it has windows or timers. Timers refer to their key by slot, so
+//! registering one copies no key. Everything is checkpointed by key group.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -27,7 +28,7 @@ use crate::state::cold::{
 };
 use crate::state::{Frames, Layout, Schema, TimeDomain, encode_list};
 
-/// A window that exists.
+/// An open window, with its contents and trigger state.
 #[derive(Clone)]
 pub(crate) struct Live<W, C, S> {
     pub(crate) window: W,
@@ -51,7 +52,7 @@ pub(crate) struct KeyWindows<K, W, C, S> {
     pub(crate) timers: u32,
 }
 
-/// All keys of a subtask.
+/// The windows of all keys of a subtask.
 pub(crate) struct Store<K, W, C, S> {
     index: HashTable<u32>,
     hasher: RandomState,
@@ -60,7 +61,7 @@ pub(crate) struct Store<K, W, C, S> {
     pub(crate) timers: WindowTimers<W>,
 }
 
-/// What a checkpoint holds of a key: its windows, then its timers of event time and of processing time.
+/// The checkpointed form of a key: its windows, its event-time timers and its processing-time timers.
 type Saved<K, W, C, S> = (K, Vec<(W, Option<C>, Option<S>)>, Vec<(Timestamp, W)>, Vec<(Timestamp, W)>);
 
 /// How many keys are in one frame of a checkpoint.

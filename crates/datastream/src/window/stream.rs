@@ -1,4 +1,4 @@
-//! Windowed streams: what can be done with the windows of a stream.
+//! `WindowedStream`: window settings and window functions.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::keyed::{Keyed, KeyedStream};
 use crate::side::OutputTag;
 use crate::stream::DataStream;
 
-/// The windows of a keyed stream. `T` are the records, `S` gives their keys, `A` their windows, `G` is the trigger, `E` says
-/// whether something is evicted.
+/// A keyed stream that is grouped into windows. `T` is the record type, `S` the key selector, `A` the
+/// assigner, `G` the trigger and `E` the optional evictor.
 ///
-/// Each function ends the description, and gives the stream of results. Where it has `_with` in its name, its second function is a closure
-/// that is told key and window; where it has `process`, it is a [`ProcessWindowFunction`].
+/// Applying a window function returns the stream of results. Methods that end in `_with` also take a closure
+/// that receives the key and the window. Methods that end in `process` take a [`ProcessWindowFunction`].
 #[must_use = "this adds no operator to the job until a function is applied, and the result ends in a sink"]
 pub struct WindowedStream<T: Data, S: KeySelector<T>, A, G, E = NoEvictor> {
     pub(crate) stream: KeyedStream<T, S>,
@@ -31,7 +31,7 @@ pub struct WindowedStream<T: Data, S: KeySelector<T>, A, G, E = NoEvictor> {
     pub(crate) late: Option<OutputTag<T>>,
 }
 
-/// What comes of windows: those of [`WindowedStream`], with the fold `F`.
+/// The output stream of a [`WindowedStream`] with the fold `F`.
 type Results<T, S, A, G, E, F> = DataStream<
     <F as WindowFold<<S as KeySelector<T>>::Key, <A as WindowAssigner<T>>::Window, T>>::Out,
     Keyed<
@@ -59,7 +59,7 @@ where
     S::Key: Sync,
     A: WindowAssigner<T>,
 {
-    /// Emits windows when `trigger` says so, instead of the assigner's default.
+    /// Replaces the assigner's default trigger.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -85,7 +85,8 @@ where
         WindowedStream { stream, assigner, trigger, evictor, lateness, late }
     }
 
-    /// Drops records of a window when it is emitted. All records of a window are kept then, even for a reduce.
+    /// Sets an evictor, which removes records when a window fires. The window then buffers all records, even
+    /// for a reduce.
     ///
     /// ```
     /// # use streamkeeper_datastream::{StreamExecutionEnvironment, window::{CountEvictor, CountTrigger, GlobalWindows}};
@@ -107,7 +108,8 @@ where
         WindowedStream { stream, assigner, trigger, evictor: Evict(evictor), lateness, late }
     }
 
-    /// How long after its end a window of event time still takes records. By default it is emitted again with each of them. Zero unless set.
+    /// Sets how long an event-time window accepts records after its end. With the default trigger, each late
+    /// record fires it again. The default is zero.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -131,7 +133,7 @@ where
         Self { lateness, ..self }
     }
 
-    /// Sends the records that come too late for all their windows to a side output, instead of dropping them.
+    /// Sends records that are late for all their windows to a side output, instead of dropping them.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -176,7 +178,7 @@ where
         self.stream.then(kind, stage)
     }
 
-    /// Combines the records of each window to one: only that one is kept.
+    /// Reduces each window incrementally. Only the reduced record is stored.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -199,7 +201,7 @@ where
         self.fold("Window", Folded { gather: Reduced(function), function: PassThrough })
     }
 
-    /// As [`WindowedStream::reduce`], with a closure that is told key and window.
+    /// Reduces each window incrementally, and passes the key, the window and the result to a closure.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;
@@ -222,7 +224,7 @@ where
         self.reduce_process(function, ApplyOne::new(window))
     }
 
-    /// As [`WindowedStream::reduce`], with a function that is given the one record of each window.
+    /// Reduces each window incrementally, and passes the result to a [`ProcessWindowFunction`].
     pub fn reduce_process<F, V>(self, function: F, window: V) -> Results<T, S, A, G, E, ReduceThen<F, V>>
     where
         F: FnMut(T, T) -> T + Clone + Send + Sync + 'static,
@@ -231,7 +233,8 @@ where
         self.fold("Window", Folded { gather: Reduced(function), function: Processed(window) })
     }
 
-    /// Adds the records of each window to an accumulator: only that is kept. Emits the result, without the key, as Flink does.
+    /// Aggregates each window incrementally. Only the accumulator is stored. As in Flink, the result is
+    /// emitted without the key.
     pub fn aggregate<X>(self, function: X) -> Results<T, S, A, G, E, Folded<Aggregated<X>, PassThrough>>
     where
         X: AggregateFunction<In = T>,
@@ -239,7 +242,7 @@ where
         self.fold("Window", Folded { gather: Aggregated(function), function: PassThrough })
     }
 
-    /// As [`WindowedStream::aggregate`], with a closure that is told key and window.
+    /// Aggregates each window incrementally, and passes the key, the window and the result to a closure.
     ///
     /// ```
     /// # use streamkeeper_datastream::{AggregateFunction, StreamExecutionEnvironment};
@@ -288,7 +291,7 @@ where
         self.aggregate_process(function, ApplyOne::new(window))
     }
 
-    /// As [`WindowedStream::aggregate`], with a function that is given the one result of each window.
+    /// Aggregates each window incrementally, and passes the result to a [`ProcessWindowFunction`].
     pub fn aggregate_process<X, V>(
         self,
         function: X,
@@ -301,7 +304,7 @@ where
         self.fold("Window", Folded { gather: Aggregated(function), function: Processed(window) })
     }
 
-    /// Keeps all records of each window, and gives them to the function.
+    /// Buffers all records of each window, and passes them to a [`ProcessWindowFunction`].
     ///
     /// ```
     /// # use std::time::Duration;
@@ -343,7 +346,7 @@ where
         self.fold("Window", Folded { gather: Listed, function: Processed(function) })
     }
 
-    /// Keeps all records of each window, and gives them to a closure, with key and window.
+    /// Buffers all records of each window, and passes the key, the window and the records to a closure.
     ///
     /// ```
     /// # use streamkeeper_datastream::StreamExecutionEnvironment;

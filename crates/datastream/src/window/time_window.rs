@@ -1,4 +1,4 @@
-//! Windows: the finite pieces that a stream is cut into.
+//! The `Window` trait, `TimeWindow` and `GlobalWindow`.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -9,28 +9,29 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::Data;
 
-/// A piece of a stream. Windows of one key are told apart by equality.
+/// Identifies a window. Equal values are the same window of a key.
 pub trait Window: Data + Sync + Eq + Ord + Hash + Debug {
-    /// The largest time, in milliseconds, that still belongs to the window: what is emitted for it carries this time.
+    /// Returns the largest timestamp in the window, in milliseconds. The window's results have this
+    /// timestamp.
     fn max_timestamp(&self) -> Timestamp;
 }
 
-/// The times from `start` to `end`, in milliseconds; `end` is not in it.
+/// The time interval `start..end`, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TimeWindow {
-    /// The first time.
+    /// The start time, inclusive.
     pub start: Timestamp,
-    /// The time after the last.
+    /// The end time, exclusive.
     pub end: Timestamp,
 }
 
 impl TimeWindow {
-    /// The window from `start` to before `end`.
+    /// Creates the window `start..end`.
     pub fn new(start: Timestamp, end: Timestamp) -> Self {
         Self { start, end }
     }
 
-    /// Whether the two overlap or touch: sessions that do are one.
+    /// Returns whether two windows overlap or are adjacent. Such session windows merge.
     ///
     /// ```
     /// use streamkeeper_datastream::window::TimeWindow;
@@ -42,12 +43,12 @@ impl TimeWindow {
         self.start <= other.end && self.end >= other.start
     }
 
-    /// The smallest window that holds both.
+    /// Returns the smallest window that covers both.
     pub fn cover(&self, other: &Self) -> Self {
         Self { start: self.start.min(other.start), end: self.end.max(other.end) }
     }
 
-    /// The start of the window that `timestamp` is in, when windows of `size` follow each other and one begins at `offset`.
+    /// Returns the start of the tumbling window with the given `size` and `offset` that contains `timestamp`.
     ///
     /// ```
     /// use streamkeeper_datastream::window::TimeWindow;
@@ -68,7 +69,7 @@ impl Window for TimeWindow {
     }
 }
 
-/// The one window of [`GlobalWindows`](super::GlobalWindows), that never ends.
+/// The single, unbounded window of [`GlobalWindows`](super::GlobalWindows).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GlobalWindow;
 

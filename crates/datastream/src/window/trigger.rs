@@ -1,4 +1,4 @@
-//! When a window is emitted: the trigger's trait, and what it is told.
+//! The `Trigger` trait, and its context and timers.
 
 use std::collections::BTreeSet;
 
@@ -8,33 +8,33 @@ use super::Window;
 use crate::Data;
 use crate::error::Result;
 
-/// What is to be done with a window.
+/// The action that a trigger requests for a window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TriggerResult {
-    /// Nothing.
+    /// Does nothing.
     Continue,
-    /// Emit it, and keep what it holds.
+    /// Emits the window's result, and retains its contents.
     Fire,
-    /// Forget what it holds.
+    /// Clears the window's contents without emitting.
     Purge,
-    /// Emit it, then forget what it holds.
+    /// Emits the window's result, and clears its contents.
     FireAndPurge,
 }
 
 impl TriggerResult {
-    /// Whether the window is emitted.
+    /// Returns whether the window fires.
     pub fn is_fire(self) -> bool {
         matches!(self, Self::Fire | Self::FireAndPurge)
     }
 
-    /// Whether what it holds is forgotten.
+    /// Returns whether the window's contents are cleared.
     pub fn is_purge(self) -> bool {
         matches!(self, Self::Purge | Self::FireAndPurge)
     }
 }
 
-/// Decides when windows are emitted. One trigger serves all windows of a subtask: what it must remember of a window goes to the
-/// window's state, [`TriggerContext::state`].
+/// Decides when a window fires. One trigger serves all windows of a subtask, so per-window data belongs in
+/// [`TriggerContext::state`].
 ///
 /// ```
 /// use streamkeeper_datastream::Result;
@@ -69,13 +69,13 @@ impl TriggerResult {
 /// }
 /// ```
 pub trait Trigger<T, W: Window>: Clone + Send + Sync + 'static {
-    /// What it remembers of each window; it is in the checkpoint.
+    /// The trigger's per-window state, which is checkpointed.
     type State: Data;
 
-    /// A record has come to the window.
+    /// Called for each record that is added to the window.
     ///
     /// # Errors
-    /// Any, to fail the task. So for all methods.
+    /// Any error fails the task.
     fn on_element(
         &mut self,
         element: &T,
@@ -84,10 +84,10 @@ pub trait Trigger<T, W: Window>: Clone + Send + Sync + 'static {
         context: &mut TriggerContext<'_, W, Self::State>,
     ) -> Result<TriggerResult>;
 
-    /// The watermark has passed a timer that was set for the window.
+    /// Called when an event-time timer of the window fires.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn on_event_time(
         &mut self,
         time_ms: Timestamp,
@@ -98,10 +98,10 @@ pub trait Trigger<T, W: Window>: Clone + Send + Sync + 'static {
         Ok(TriggerResult::Continue)
     }
 
-    /// The clock has reached a timer that was set for the window.
+    /// Called when a processing-time timer of the window fires.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn on_processing_time(
         &mut self,
         time_ms: Timestamp,
@@ -112,16 +112,17 @@ pub trait Trigger<T, W: Window>: Clone + Send + Sync + 'static {
         Ok(TriggerResult::Continue)
     }
 
-    /// Whether it can serve windows that merge.
+    /// Returns whether the trigger supports merging windows.
     fn can_merge(&self) -> bool {
         false
     }
 
-    /// Other windows have become `window`; `states` are theirs, of those that had one. The context's state is empty, its timers
-    /// those of `window`. [`Trigger::clear`] is called for each of the others then.
+    /// Called when windows have merged into `window`. `states` has the trigger states of those that had one.
+    /// The context has an empty state, and the timers of `window`. Afterwards [`Trigger::clear`] is called
+    /// for each of the merged windows.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn on_merge(
         &mut self,
         window: &W,
@@ -132,13 +133,14 @@ pub trait Trigger<T, W: Window>: Clone + Send + Sync + 'static {
         Ok(())
     }
 
-    /// The window is gone: deletes its timers. Its state goes by itself.
+    /// Called when the window is removed, to delete its timers. The state is cleared automatically.
     ///
     /// # Errors
-    /// Any, to fail the task.
+    /// Any error fails the task.
     fn clear(&mut self, window: &W, context: &mut TriggerContext<'_, W, Self::State>) -> Result;
 
-    /// Whether it does what [`EventTimeTrigger`](super::EventTimeTrigger) does, and nothing else: the operator then needs no timers.
+    /// Returns whether the trigger behaves exactly like [`EventTimeTrigger`](super::EventTimeTrigger), in
+    /// which case the operator needs no timers.
     fn is_event_time_trigger(&self) -> bool {
         false
     }
@@ -147,7 +149,7 @@ pub trait Trigger<T, W: Window>: Clone + Send + Sync + 'static {
 /// A timer: its time, its key's slot, its window.
 pub(crate) type WindowTimer<W> = (Timestamp, u32, W);
 
-/// The timers of both clocks, of all windows.
+/// The event-time and processing-time timers of all windows.
 #[derive(Debug)]
 pub(crate) struct WindowTimers<W> {
     pub(crate) event: BTreeSet<WindowTimer<W>>,
@@ -160,7 +162,7 @@ impl<W> Default for WindowTimers<W> {
     }
 }
 
-/// A timer of a window of which it is known that it is set: setting it again costs nothing.
+/// A timer that is known to be registered for a window, so that registering it again is free.
 pub(crate) type KnownTimer = Option<(bool, Timestamp)>;
 
 /// The timers that belong to one window, and how many its key has.
@@ -189,7 +191,7 @@ impl<W: Window> OwnTimers<'_, W> {
     }
 }
 
-/// What a trigger may ask and do about a window.
+/// The context of a [`Trigger`]: the current time, and one window's timers and state.
 pub struct TriggerContext<'a, W, S> {
     pub(crate) watermark: Timestamp,
     pub(crate) clock: &'a dyn Clock,
@@ -198,42 +200,44 @@ pub struct TriggerContext<'a, W, S> {
 }
 
 impl<W: Window, S> TriggerContext<'_, W, S> {
-    /// The operator's watermark.
+    /// Returns the operator's current watermark.
     pub fn current_watermark(&self) -> Timestamp {
         self.watermark
     }
 
-    /// Processing time now, in milliseconds.
+    /// Returns the current processing time, in milliseconds.
     pub fn current_processing_time(&self) -> Timestamp {
         self.clock.now_ms()
     }
 
-    /// Calls [`Trigger::on_event_time`] for this window when the watermark has passed `time_ms`. A timer that is set twice fires once.
+    /// Registers a timer that calls [`Trigger::on_event_time`] for this window when the watermark reaches
+    /// `time_ms`. A timer that is registered twice fires once.
     pub fn register_event_time_timer(&mut self, time_ms: Timestamp) {
         self.timers.register(true, time_ms);
     }
 
-    /// Calls [`Trigger::on_processing_time`] for this window when the clock has reached `time_ms`.
+    /// Registers a timer that calls [`Trigger::on_processing_time`] for this window when processing time
+    /// reaches `time_ms`.
     pub fn register_processing_time_timer(&mut self, time_ms: Timestamp) {
         self.timers.register(false, time_ms);
     }
 
-    /// Forgets a timer of this window.
+    /// Deletes this window's timer for `time_ms`, if there is one.
     pub fn delete_event_time_timer(&mut self, time_ms: Timestamp) {
         self.timers.delete(true, time_ms);
     }
 
-    /// Forgets a timer of this window.
+    /// Deletes this window's timer for `time_ms`, if there is one.
     pub fn delete_processing_time_timer(&mut self, time_ms: Timestamp) {
         self.timers.delete(false, time_ms);
     }
 
-    /// What the trigger remembers of this window.
+    /// Returns the trigger's state for this window.
     pub fn state(&mut self) -> &mut Option<S> {
         self.state
     }
 
-    /// The same window for a trigger inside a trigger, whose state is a part of this one's.
+    /// Returns a context for a nested trigger, with the same window and timers but with `state` as its state.
     pub fn with_state<'b, X>(&'b mut self, state: &'b mut Option<X>) -> TriggerContext<'b, W, X> {
         let OwnTimers { all, slot, window, of_key, known } = &mut self.timers;
         TriggerContext {

@@ -1,4 +1,4 @@
-//! The triggers that come with the crate.
+//! The built-in triggers.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use super::{Trigger, TriggerContext, TriggerResult, Window};
 use crate::Data;
 use crate::error::Result;
 
-/// Emits a window when the watermark has passed its end, and again with each record that comes late but within the allowed lateness.
+/// Fires when the watermark passes the window's end, and again for each late record within the allowed
+/// lateness.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EventTimeTrigger;
 
@@ -61,7 +62,7 @@ impl<T, W: Window> Trigger<T, W> for EventTimeTrigger {
     }
 }
 
-/// Emits a window when the clock has passed its end.
+/// Fires when processing time passes the window's end.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProcessingTimeTrigger;
 
@@ -105,12 +106,12 @@ impl<T, W: Window> Trigger<T, W> for ProcessingTimeTrigger {
     }
 }
 
-/// Emits a window each time that so many records have come to it.
+/// Fires each time a window has received a fixed number of records.
 #[derive(Debug, Clone, Copy)]
 pub struct CountTrigger(u64);
 
 impl CountTrigger {
-    /// Emits with every `max_count`th record.
+    /// Creates a trigger that fires after every `max_count` records.
     pub fn of(max_count: u64) -> Self {
         Self(max_count)
     }
@@ -148,12 +149,12 @@ impl<T, W: Window> Trigger<T, W> for CountTrigger {
     }
 }
 
-/// Makes each firing of another trigger forget what the window held.
+/// Wraps a trigger, and clears the window's contents each time it fires.
 #[derive(Debug, Clone, Copy)]
 pub struct PurgingTrigger<G>(G);
 
 impl<G> PurgingTrigger<G> {
-    /// Purges when `trigger` fires.
+    /// Creates a trigger that fires and purges whenever `trigger` fires.
     pub fn of(trigger: G) -> Self {
         Self(trigger)
     }
@@ -217,12 +218,13 @@ fn next_fire<W: Window>(time: Timestamp, interval: i64, window: &W) -> Timestamp
     time.saturating_add(interval).min(window.max_timestamp())
 }
 
-/// Emits a window every so often in event time, and at its end.
+/// Fires periodically in event time, and at the window's end.
 #[derive(Debug, Clone, Copy)]
 pub struct ContinuousEventTimeTrigger(i64);
 
 impl ContinuousEventTimeTrigger {
-    /// Emits whenever the watermark has passed a multiple of `interval`, which is at least 1 ms.
+    /// Creates a trigger that fires when the watermark passes a multiple of `interval`, which is at least 1
+    /// ms.
     pub fn of(interval: Duration) -> Self {
         Self(millis(interval).max(1))
     }
@@ -294,12 +296,13 @@ impl<T, W: Window> Trigger<T, W> for ContinuousEventTimeTrigger {
     }
 }
 
-/// Emits a window every so often in processing time, as long as it exists.
+/// Fires periodically in processing time, for as long as the window exists.
 #[derive(Debug, Clone, Copy)]
 pub struct ContinuousProcessingTimeTrigger(i64);
 
 impl ContinuousProcessingTimeTrigger {
-    /// Emits whenever the clock has reached a multiple of `interval`, which is at least 1 ms.
+    /// Creates a trigger that fires when processing time reaches a multiple of `interval`, which is at least
+    /// 1 ms.
     pub fn of(interval: Duration) -> Self {
         Self(millis(interval).max(1))
     }
@@ -368,7 +371,7 @@ impl<T, W: Window> Trigger<T, W> for ContinuousProcessingTimeTrigger {
     }
 }
 
-/// Emits a window when a record is further than a threshold from the record with which it was emitted last.
+/// Fires when a record's distance to the record that last fired exceeds a threshold.
 #[derive(Debug, Clone, Copy)]
 pub struct DeltaTrigger<F> {
     threshold: f64,
@@ -376,7 +379,8 @@ pub struct DeltaTrigger<F> {
 }
 
 impl<F> DeltaTrigger<F> {
-    /// Emits when `delta` of the last record that fired (the first one, before that) and the new one is greater than `threshold`.
+    /// Creates a trigger that fires when `delta` of the record that last fired (initially the first record)
+    /// and the new one exceeds `threshold`.
     pub fn of<T>(threshold: f64, delta: F) -> Self
     where
         F: Fn(&T, &T) -> f64 + Clone + Send + Sync + 'static,
@@ -411,7 +415,7 @@ where
     }
 }
 
-/// Never emits: what [`GlobalWindows`](super::GlobalWindows) do by default.
+/// A trigger that never fires. It is the default for [`GlobalWindows`](super::GlobalWindows).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NeverTrigger;
 

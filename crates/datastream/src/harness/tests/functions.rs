@@ -1,4 +1,5 @@
-//! Functions with states and timers, folds, two inputs, broadcast state, and chains.
+//! Rescaling and spilling tests of process functions, rolling aggregations, two-input operators, broadcast
+//! state and chains.
 
 use std::time::Duration;
 

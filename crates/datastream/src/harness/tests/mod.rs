@@ -1,8 +1,8 @@
-//! A subtask that keeps state is as one that restored it.
+//! Tests that in-place rescaling is equivalent to restoring from a snapshot.
 //!
-//! Subtasks get seeded input, and are snapshotted together; then some of them go on as subtasks of another parallelism, in any
-//! order. Each has to be as a new one that was opened with the whole of its state: in what it holds, in what it emits for
-//! whatever comes next, in its timers and in what it drops as late.
+//! Subtasks process seeded input and are snapshotted together. Some are then reassigned to another
+//! parallelism, in any order. Each must match a freshly restored subtask in its state, its later output, its
+//! timers and the records that it drops as late.
 
 mod functions;
 mod on_disk;

@@ -1,7 +1,7 @@
-//! Subtasks whose state has room for a few keys do as those that have all in memory.
+//! Tests that subtasks that spill most keys behave like subtasks with all state in memory.
 //!
-//! Both get the same seeded batches, are snapshotted, and go on at another parallelism. They have to emit the same, at the same event times in the same
-//! order, and their snapshots have to hold the same.
+//! Both process the same seeded batches, are snapshotted, and are rescaled. They must emit the same records
+//! with the same timestamps in the same order, and have equal snapshots.
 
 use std::fmt::Debug;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Windows, by either of their two operators.
+//! Rescaling and spilling tests of both window operators.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! The entries of keys that have left memory.
+//! The on-disk store of spilled keys.
 //!
-//! A row is the time at which it is forgotten (`i64`), the number of its state (`u32`), and an entry. Invariant: an entry has the bytes that it has in
-//! a checkpoint, so that one is written without making values of them.
+//! A row consists of its expiry time (`i64`), its state's number (`u32`) and an entry. Invariant: an entry
+//! has the same encoding as in a checkpoint, so checkpoints copy it without deserializing.
 
 use std::ops::Range;
 use std::path::Path;
@@ -20,7 +20,7 @@ use super::due::{Due, Entry};
 use crate::state::TimeDomain;
 use crate::state::frames::Frames;
 
-/// State by key, whose keys can leave memory and come back. It consists of states, each with a number.
+/// Keyed state whose keys can be spilled and reloaded. It consists of numbered states.
 pub(crate) trait Hot {
     /// Gives the entries and the timers of the keys that leave. They stay for now.
     fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()>;
@@ -32,7 +32,7 @@ pub(crate) trait Hot {
     fn read(&mut self, state: usize, entry: &[u8]) -> OperatorResult<()>;
 }
 
-/// What is kept of the keys that leave.
+/// The serialized entries and timers of the keys that are being spilled.
 #[derive(Default)]
 pub(crate) struct Leaving {
     bytes: Vec<u8>,
@@ -87,10 +87,10 @@ fn unreadable<T>(error: CodecError) -> OperatorError {
     OperatorError::fatal(format!("spilled state cannot be read as `{}`: {error}", std::any::type_name::<T>()))
 }
 
-/// An entry without what has expired of it; `None`: all has.
+/// Removes the expired parts of an entry. Returns `None` if all of it has expired.
 pub(crate) type Unexpired = Box<dyn Fn(&[u8]) -> OperatorResult<Option<Vec<u8>>> + Send>;
 
-/// How a checkpoint has the entries of a state.
+/// Writes the spilled entries of one state to a checkpoint.
 pub(crate) struct Saved {
     pub(crate) frames: Frames,
     /// Where they have a time to live.
@@ -103,7 +103,7 @@ impl From<Frames> for Saved {
     }
 }
 
-/// Keys on disk.
+/// The spilled keys of one store.
 pub(crate) struct Disk {
     rows: Spilled,
     /// By clock.

@@ -1,7 +1,8 @@
-//! When timers are due of keys that are on disk.
+//! An index of the timers of spilled keys, ordered by time.
 //!
-//! Invariants: each key on disk that has timers has an entry for the first of them; there may be older entries, by which it comes back too early.
-//! The earliest entries are in memory, and once it has [settled](Due::settle) there are some there if there are any at all.
+//! Invariants: each spilled key with timers has an entry for its earliest timer. Stale entries may remain,
+//! and only reload a key early. The earliest entries are in memory, and after [`Due::settle`] the in-memory
+//! part is empty only if the whole index is.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -10,13 +11,13 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::Spilled;
 use streamkeeper_dataflow::time::Timestamp;
 
-/// Entries that are added make those in memory no more than this.
+/// Adding entries never grows the in-memory part beyond this.
 const MOST_IN_MEMORY: usize = 1 << 16;
 
-/// A time, and the place of a key.
+/// A timer's time, and its key's spill address (`spill::place`).
 pub(super) type Entry = (Timestamp, u64);
 
-/// The places of keys, in the order of time.
+/// The spill addresses of keys, ordered by timer.
 pub(super) struct Due {
     first: VecDeque<Entry>,
     rest: Spilled,

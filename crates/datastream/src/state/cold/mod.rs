@@ -1,11 +1,15 @@
-//! Keys that have no room in memory: what is kept of them is on local disk until a record comes for them, or a timer of theirs is due.
+//! Spilling: keys that do not fit in memory move to local disk, and are reloaded for their next record or
+//! timer.
 //!
-//! Who keeps something by key says how large it is ([`Measured`]), and how the entries of keys come out and go in ([`Hot`]).
+//! A keyed store reports its size through [`Measured`], and moves entries out and in through [`Hot`].
 //!
-//! Invariants: all that is kept of a key is in memory, or all of it is on disk. While all keys fit, nothing is done but to count bytes, once a batch.
+//! Invariants: a key's data is either entirely in memory or entirely on disk. While all keys fit, the only
+//! cost is counting bytes once per batch.
 //!
-//! - [`room`]: whether keys have to leave, and which; [`size`]: how much memory a value takes
-//! - [`disk`]: their entries; [`due`]: when they have to come back
+//! - [`budget`]: when to spill, and which keys
+//! - [`size`]: estimates of memory use
+//! - [`disk`]: the spilled entries
+//! - [`timer_index`]: when timers need a spilled key
 
 mod disk;
 mod due;
@@ -21,10 +25,10 @@ pub(crate) use self::room::{Choice, Measured, Room, Wanted};
 pub(crate) use self::size::{Sample, heap_bytes};
 use super::TimeDomain;
 
-/// At most so many keys come into memory at a time where no batch says how many: out of a checkpoint, or by their timers.
+/// The maximum number of keys loaded at once from a checkpoint or for timers, where no batch sets a limit.
 pub(crate) const KEYS_AT_ONCE: usize = 4096;
 
-/// The share that one store has of the memory, and its keys on disk.
+/// The memory budget and the spilled keys of one store.
 pub(crate) struct Cold {
     room: Room,
     pub(crate) disk: Disk,

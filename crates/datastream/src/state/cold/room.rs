@@ -1,6 +1,7 @@
-//! Whether there is room in memory for a batch, and which keys leave if there is not: half of them, first those that were not used of late.
+//! The memory budget and eviction policy. When a batch does not fit, half of the keys are spilled, idle keys
+//! first.
 //!
-//! Invariant: the keys of the batch at hand stay.
+//! Invariant: the keys of the current batch are never evicted.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -15,13 +16,13 @@ use streamkeeper_dataflow::spill::{RETRY_INTERVAL, place};
 
 use super::{Disk, KEYS_AT_ONCE, Sample};
 
-/// If there was little to put away, the next try comes after so many times what this one took.
+/// After a spill that freed little memory, the next one waits this many times its duration.
 const REST: u32 = 8;
 
-/// What values have on the heap is looked at again after so many records, or as many as there are keys.
+/// Heap use is sampled again after this many records, or after one record per key if that is fewer.
 const MEASURE_AFTER: usize = 4096;
 
-/// State by key, as far as it is in memory.
+/// Reports the memory use of a keyed store.
 pub(crate) trait Measured {
     /// How many keys there are.
     fn keys(&self) -> usize;
@@ -58,7 +59,7 @@ impl Wanted {
     }
 }
 
-/// The places that were used since keys left last: a bit for each, which a few others share.
+/// An approximate bit set of the keys used since the last eviction.
 #[derive(Default)]
 struct Recent {
     words: Vec<u64>,
@@ -88,7 +89,7 @@ impl Recent {
     }
 }
 
-/// Which keys leave.
+/// Decides which keys one spill evicts.
 pub(crate) struct Choice {
     max_parallelism: u16,
     wanted: HashSet<u64>,
@@ -116,7 +117,7 @@ impl Choice {
     }
 }
 
-/// The share that a store has of the memory.
+/// One store's share of the state memory.
 pub(crate) struct Room {
     share: MemoryShare,
     max_parallelism: u16,

@@ -1,23 +1,25 @@
-//! How much memory the values of a program take: estimated by what they serialise, since that is all that is known of their types.
+//! Estimates the memory use of user values by walking their `Serialize` implementation, since nothing else is
+//! known about their types.
 //!
-//! Invariant: it takes little time however large a value is. Of a collection the first elements stand for all, and so do a few keys for the others.
+//! Invariant: the cost is bounded, however large a value is. The first elements of a collection, and a few
+//! keys of a store, serve as samples.
 
 use std::fmt::Display;
 
 use serde::ser::{self, Serialize};
 use streamkeeper_dataflow::key_group::hash_i64;
 
-/// So many elements of a collection are looked at, and so many keys.
+/// The sample sizes: elements per collection, and keys per store.
 const ELEMENTS: usize = 4;
 const KEYS: usize = 256;
 
-/// Collections within collections are looked into down to here.
+/// The maximum depth to which nested collections are sampled.
 const DEPTH: u32 = 6;
 
-/// What an allocator adds to each piece of memory.
+/// The allocator's overhead per allocation.
 const OVERHEAD: usize = 16;
 
-/// Says which keys are looked at.
+/// The seed that selects the sampled keys.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sample(pub(super) u64);
 
@@ -75,10 +77,10 @@ fn inline_bytes<T: Serialize + ?Sized>(value: &T) -> usize {
     counter.bytes
 }
 
-/// The depth of a counter that counts what is in a value itself, not on the heap.
+/// The depth of a counter that counts only a value's inline size, not its heap.
 const INLINE: u32 = u32::MAX;
 
-/// A `String`, a `Vec`.
+/// The inline size of a `String` or `Vec`.
 const HANDLE: usize = 3 * size_of::<usize>();
 
 macro_rules! plain {

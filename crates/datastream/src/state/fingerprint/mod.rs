@@ -1,8 +1,8 @@
-//! What a checkpoint says of a type, so that state is never read as another.
+//! Type fingerprints, which are stored in checkpoints so that state is never read as another type.
 //!
-//! The [`Shape`] of a type is found by running its `Deserialize` on made-up values. Invariant: the same type always gives the same text, in every
-//! process and build; two types that the codec would read differently give different ones, unless they refuse every made-up
-//! value.
+//! The [`Shape`] of a type is found by running its `Deserialize` on synthetic values. Invariant: a type has
+//! the same fingerprint in every process and build. Two types that the codec reads differently have different
+//! fingerprints, unless they reject every synthetic value.
 
 use std::any::type_name;
 
@@ -13,10 +13,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::schema::{Plain, Schema};
 use crate::Data;
 
-/// Length of a fingerprint; what is longer ends with a hash of the rest.
+/// The maximum length of a fingerprint. A longer one is truncated, and ends with a hash of the rest.
 const MAX_CHARS: usize = 240;
 
-/// Describes `T`: names and types of its fields, or of its variants, all the way down.
+/// Returns a description of `T`: the names and types of its fields or variants, recursively.
 ///
 /// ```
 /// use streamkeeper_datastream::state::fingerprint;

@@ -1,9 +1,10 @@
-//! What a checkpoint's types are, as data: with it a value is read as one of a type that has changed since it was written.
+//! Schemas of stored types, through which a value is read after its type has changed.
 //!
-//! Invariant: what stands here of a type is how the codec has written its values; where that is not known for sure, there is no schema.
+//! Invariant: a schema describes exactly how the codec wrote the values. If that is uncertain, there is no
+//! schema.
 //!
-//! - [`parse`]: from a fingerprint, which is all that most checkpoints say
-//! - [`read`]: from bytes and their schema to a value
+//! - [`parse`]: derives a schema from a fingerprint, which is all that most checkpoints store
+//! - [`read`]: deserializes bytes through their schema
 
 mod parse;
 mod read;
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(super) use self::parse::parse;
 pub(super) use self::read::read;
 
-/// How the values of a type were written. Texts are names of types, fields and variants.
+/// The encoding of a type's values. The strings are names of types, fields and variants.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Schema {
     Plain(Plain),
@@ -57,14 +58,14 @@ impl Schema {
 
 macro_rules! plain {
     ($($kind:ident $name:ident $type:ty, $visit:ident;)*) => {
-        /// A value without parts.
+        /// A primitive type.
         #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
         pub(crate) enum Plain {
             $($kind,)*
         }
 
         impl Plain {
-            /// By the name that a fingerprint gives it.
+            /// Returns the primitive that has this name in a fingerprint.
             pub(super) fn of(name: &str) -> Option<Self> {
                 match name {
                     $(stringify!($name) => Some(Self::$kind),)*
@@ -72,14 +73,14 @@ macro_rules! plain {
                 }
             }
 
-            /// Its name in a fingerprint.
+            /// Returns the primitive's name in a fingerprint.
             fn name(self) -> &'static str {
                 match self {
                     $(Self::$kind => stringify!($name),)*
                 }
             }
 
-            /// Reads one, and shows it to the visitor.
+            /// Reads one value, and passes it to the visitor.
             fn read<'de, V: serde::de::Visitor<'de>>(
                 self,
                 input: &mut read::Input<'de>,

@@ -1,10 +1,11 @@
-//! From a fingerprint to a schema.
+//! Parses a type fingerprint into a schema.
 //!
-//! Invariant: a text that says less than all gives none.
+//! Invariant: an incomplete fingerprint yields no schema.
 
 use super::{Plain, Schema};
 
-/// Types are written with less inside each other: a text with more is damaged, and must not use up the stack.
+/// Written types are never nested this deeply. A deeper fingerprint is corrupt, and must not overflow the
+/// stack.
 const MAX_DEPTH: usize = 200;
 
 /// The schema with which `text` begins, and what stands behind it.
@@ -14,10 +15,10 @@ pub(crate) fn parse(text: &str) -> Option<(Schema, &str)> {
     Some((schema, text.0))
 }
 
-/// What is left of the text, and how many more types may be inside each other.
+/// The unparsed text, and the remaining nesting depth.
 struct Text<'a>(&'a str, usize);
 
-/// What stands between the brackets of a type with a name.
+/// An element between the brackets of a named type.
 enum Item<'a> {
     /// A variant, with what it holds.
     Variant(&'a str, Schema),

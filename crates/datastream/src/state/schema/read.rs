@@ -1,7 +1,8 @@
-//! Values of one type, read as those of another: fields go by their names, numbers may be wider, and what is not known any more is left out.
+//! Deserializes stored values as a changed type: fields are matched by name, numbers may widen, and removed
+//! fields are skipped.
 //!
-//! A type asks for its parts by its own `Deserialize`, and so says itself what it can do without: fields that are an `Option`, or have
-//! `#[serde(default)]`. Invariant: a value is read whole, or not at all, and never as less than it was.
+//! The new type's `Deserialize` decides which fields may be missing: `Option`s, and those with
+//! `#[serde(default)]`. Invariant: a value is read completely or not at all, and is never narrowed.
 
 use std::fmt::{self, Display};
 
@@ -35,7 +36,7 @@ pub(crate) fn read<'a, T: DeserializeOwned>(
     Ok((value.map_err(|fault| fault.to_string())?, input.bytes.finalize().map_err(|e| e.to_string())?))
 }
 
-/// Why a value cannot be read, and in which field.
+/// A deserialization error, with the field in which it occurred.
 #[derive(Debug)]
 pub(super) struct Fault {
     fields: Vec<String>,
@@ -77,14 +78,14 @@ fn length(input: &mut Input<'_>) -> Result<usize, Fault> {
     usize::try_from(next::<u64>(input)?).map_err(Fault::custom)
 }
 
-/// The types that a value is in, from the innermost on.
+/// The enclosing types of a value, innermost first.
 #[derive(Clone, Copy)]
 struct Around<'r> {
     schema: &'r Schema,
     outer: Option<&'r Around<'r>>,
 }
 
-/// One value.
+/// Deserializes one value.
 struct Reader<'r, 'de> {
     schema: &'r Schema,
     around: Option<&'r Around<'r>>,
@@ -325,7 +326,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     }
 }
 
-/// Elements of one type.
+/// Deserializes a sequence of elements of one type.
 struct Same<'r, 'de> {
     schema: &'r Schema,
     left: usize,
@@ -350,7 +351,7 @@ impl<'de> SeqAccess<'de> for &mut Same<'_, 'de> {
     }
 }
 
-/// Parts, each of a type of its own.
+/// Deserializes a sequence of elements that each have their own type.
 struct Parts<'r, 'de> {
     parts: std::slice::Iter<'r, Schema>,
     around: &'r Around<'r>,
