@@ -23,7 +23,7 @@ use crate::stream::DataStream;
 #[diagnostic::on_unimplemented(
     message = "`{Left}` cannot be connected with `{Self}`",
     label = "not connectable",
-    note = "a stream is connected with a stream or with broadcast state; a keyed stream with broadcast state or with a keyed stream whose key has the same type"
+    note = "a stream connects to a stream or a broadcast stream; a keyed stream connects to a broadcast stream or a keyed stream with the same key type"
 )]
 pub trait Connect<Left> {
     /// The type of the connected streams.

@@ -426,7 +426,7 @@ impl StreamExecutionEnvironment {
     pub fn execute_async(&self, name: &str) -> Result<JobHandle, Error> {
         if self.executor.borrow().is_some() {
             return Err(Error::InvalidJob(
-                "execute_async() gives a handle to a job of this process, which a process of a cluster has not; use execute()".into(),
+                "execute_async() is not supported in a cluster, because its handle controls only a local job; use execute()".into(),
             ));
         }
         warnings::show();
@@ -470,7 +470,7 @@ impl StreamExecutionEnvironment {
     fn plan(&self, name: &str) -> Result<StreamGraph, Error> {
         if let Some(what) = self.topology.local.take() {
             return Err(Error::InvalidJob(format!(
-                "{what} needs a job that runs in one process; in a cluster let the stream end in a sink, such as a file"
+                "{what} needs a job that runs in one process; in a cluster, use a source or sink connector instead, such as files or Kafka"
             )));
         }
         let graph = self.graph()?;
@@ -519,7 +519,7 @@ impl StreamExecutionEnvironment {
         let source = source.as_ref().ok_or_else(|| {
             let names = documents.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
             Error::Configuration(format!(
-                "job {job} reads the configuration documents {names}, and nothing gives them: call `set_config_source`"
+                "job {job} reads the configuration documents {names}, but no configuration source is set: call `set_config_source`"
             ))
         })?;
         let opened = source.open(job, documents, config);

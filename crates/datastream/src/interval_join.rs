@@ -138,8 +138,8 @@ where
         let Self { streams, lower_ms, upper_ms, late } = self;
         if lower_ms > upper_ms {
             streams.topology.refuse(format!(
-                "an interval join needs a lower bound <= its upper bound, but {lower_ms} ms > {upper_ms} ms (exclusive bounds \
-                 count as one millisecond further in)"
+                "an interval join needs a lower bound <= its upper bound, but {lower_ms} ms > {upper_ms} ms (an exclusive bound narrows the \
+                 interval by one millisecond)"
             ));
         }
         streams.operator("Interval Join", Join { function, lower_ms, upper_ms, late })
@@ -309,7 +309,7 @@ fn in_time<K: Key, T: Data>(
 ) -> Result<Option<(T, Timestamp)>> {
     let Some(timestamp) = context.timestamp() else {
         return Err(Box::new(OperatorError::fatal(
-            "a record has no event time; an interval join needs one: assign timestamps before it",
+            "a record has no event time, which an interval join requires; call assign_timestamps_and_watermarks before the join",
         )));
     };
     let watermark = context.current_watermark();

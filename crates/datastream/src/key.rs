@@ -20,7 +20,7 @@ use crate::state::{Found, Keys};
     message = "`{Self}` cannot be a key",
     label = "not a key",
     note = "keys are integers, `bool`, `char`, `String`, `Vec<u8>`, `Option`s and tuples of those, and types with `#[derive(KeyHash)]`",
-    note = "a key that is a part of the record, such as a `&str`, is borrowed by `key_by_ref`"
+    note = "to borrow the key from the record, such as a `&str`, use `key_by_ref`"
 )]
 pub trait KeyHash: Eq + Ord + Hash {
     /// Returns the stable hash, as defined in `dataflow::key_group`.
@@ -32,7 +32,7 @@ pub trait KeyHash: Eq + Ord + Hash {
     message = "`{Self}` cannot be a key",
     label = "not a key",
     note = "keys are integers, `bool`, `char`, `String`, `Vec<u8>`, `Option`s and tuples of those, and types with `#[derive(KeyHash)]`",
-    note = "a key that is a part of the record, such as a `&str`, is borrowed by `key_by_ref`"
+    note = "to borrow the key from the record, such as a `&str`, use `key_by_ref`"
 )]
 pub trait Key: KeyHash + Data {}
 

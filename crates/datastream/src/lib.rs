@@ -144,8 +144,8 @@ pub use watermark::{
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a record of a stream",
     label = "not a record",
-    note = "a record can be copied, sent and serialised: derive `Clone`, `serde::Serialize` and `serde::Deserialize` for its type",
-    note = "a function that may fail belongs in `try_map`, one that gives what it borrows from the record in `flat_map_with`"
+    note = "a record must be cloneable, `Send` and serializable: derive `Clone`, `serde::Serialize` and `serde::Deserialize` for its type",
+    note = "use `try_map` for a function that returns a `Result`, and `flat_map_with` for one that borrows from the record"
 )]
 pub trait Data: Clone + Send + serde::Serialize + serde::de::DeserializeOwned + 'static {}
 

@@ -22,7 +22,7 @@ impl<T, F: Fn(&T, usize) -> usize + Send + Sync> Partitioner<Records<T>> for Par
             let target = (self.0)(value, parallelism);
             if target >= parallelism {
                 return Err(OperatorError::fatal(format!(
-                    "the partitioner named subtask {target}, but there are {parallelism}"
+                    "the custom partitioner returned subtask index {target}, but the parallelism is {parallelism}"
                 )));
             }
             targets.push(target as u32);

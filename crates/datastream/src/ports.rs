@@ -36,7 +36,7 @@ impl StreamExecutionEnvironment {
     ) -> Result<StreamInputs<T>, Error> {
         let (topology, ports) = stream.close();
         if !Rc::ptr_eq(&topology, &self.topology) {
-            return Err(Error::InvalidJob("the stream was made in another environment".into()));
+            return Err(Error::InvalidJob("the stream belongs to another StreamExecutionEnvironment".into()));
         }
         let uids: Vec<&str> = ports.upstreams.iter().map(|upstream| upstream.uid.as_str()).collect();
         let uid = uids.join(",");

@@ -49,7 +49,7 @@ impl Pending {
         let splits = match restored {
             None => first(),
             Some(bytes) => postcard::from_bytes(bytes).map_err(|e| {
-                OperatorError::fatal(format!("the source's splits in the checkpoint are damaged: {e}"))
+                OperatorError::fatal(format!("the source's splits in the checkpoint are corrupt: {e}"))
             })?,
         };
         Ok(Box::new(Self(splits)))
@@ -84,7 +84,7 @@ impl<T: Data> SourceReader<Records<T>> for CollectionReader<T> {
         let position =
             position.ok().and_then(|p| usize::try_from(p).ok()).filter(|p| *p <= self.records.len());
         let position = position.ok_or_else(|| {
-            OperatorError::fatal("the position in the checkpoint is not in this collection; it was changed")
+            OperatorError::fatal("cannot restore from_collection: the checkpointed position is out of range, so the collection has changed")
         })?;
         self.next = Some(position);
         Ok(())
@@ -166,7 +166,7 @@ struct NumberReader(Vec<(String, NumberRange)>);
 impl SourceReader<Records<u64>> for NumberReader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         let range = postcard::from_bytes(&split.payload)
-            .map_err(|e| OperatorError::fatal(format!("split {} is damaged: {e}", split.id)))?;
+            .map_err(|e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id)))?;
         self.0.push((split.id, range));
         Ok(())
     }

@@ -37,7 +37,7 @@ impl FieldAttributes {
                 if meta.path.is_ident("rename") {
                     let name: LitStr = meta.value()?.parse()?;
                     if name.value().is_empty() {
-                        return Err(Error::new(name.span(), "a column needs a name"));
+                        return Err(Error::new(name.span(), "a column name must not be empty"));
                     }
                     found.rename = Some(name);
                 } else if meta.path.is_ident("rowtime") {
@@ -47,11 +47,11 @@ impl FieldAttributes {
                 } else if meta.path.is_ident("precision") {
                     let literal: LitInt = meta.value()?.parse()?;
                     let precision = literal.base10_parse::<u8>().ok().filter(|p| *p <= 9);
-                    let wrong = || Error::new(literal.span(), "a timestamp's precision is 0 to 9");
+                    let wrong = || Error::new(literal.span(), "timestamp precision must be between 0 and 9");
                     found.precision = Some(precision.ok_or_else(wrong)?);
                 } else {
                     return Err(
-                        meta.error("a field takes `rename = \"…\"`, `rowtime`, `key` and `precision = …`")
+                        meta.error("unknown attribute: a field accepts `rename = \"…\"`, `rowtime`, `key` and `precision = …`")
                     );
                 }
                 Ok(())

@@ -111,11 +111,14 @@ fn field(column: &Column<'_>, record: &syn::Path) -> TokenStream {
 fn columns(input: &DeriveInput) -> Result<Vec<Column<'_>>> {
     let name = &input.ident;
     let wrong = |what: &str| {
-        Error::new(name.span(), format!("`Record` is for structs with named fields, but `{name}` is {what}"))
+        Error::new(
+            name.span(),
+            format!("`Record` can be derived only for structs with named fields, but `{name}` is {what}"),
+        )
     };
     let data = match &input.data {
         Data::Struct(data) => data,
-        Data::Enum(_) => return Err(wrong("an enum; give a struct a column for each of its variants")),
+        Data::Enum(_) => return Err(wrong("an enum; use a struct with one field per variant")),
         Data::Union(_) => return Err(wrong("a union")),
     };
     let fields = match &data.fields {
@@ -142,23 +145,20 @@ fn columns(input: &DeriveInput) -> Result<Vec<Column<'_>>> {
         if name == "$row_kind" {
             return Err(Error::new(
                 span,
-                "`$row_kind` is the column of a changelog's row kinds; take another name",
+                "`$row_kind` is reserved for the row kind of a changelog; choose another column name",
             ));
         }
         if columns.iter().any(|other| other.name == name) {
             return Err(Error::new(span, format!("two fields have the column name `{name}`")));
         }
         if attributes.rowtime && columns.iter().any(|other| other.attributes.rowtime) {
-            return Err(Error::new(
-                ident.span(),
-                "a record has one event time, but two fields say `rowtime`",
-            ));
+            return Err(Error::new(ident.span(), "only one field can be marked `rowtime`"));
         }
         if let (true, Some(precision @ 4..)) = (attributes.rowtime, attributes.precision) {
             return Err(Error::new(
                 ident.span(),
                 format!(
-                    "event time has milliseconds: a `rowtime` field cannot have precision {precision}, 3 at most"
+                    "event time is in milliseconds: the precision of a `rowtime` field must be at most 3, not {precision}"
                 ),
             ));
         }
@@ -184,13 +184,14 @@ mod tests {
     #[test]
     fn what_is_no_struct_with_named_fields_is_refused() {
         for (code, what) in [
-            ("enum Shape { Round }", "an enum; give a struct a column for each of its variants"),
+            ("enum Shape { Round }", "an enum; use a struct with one field per variant"),
             ("struct Shape(i64, i64);", "a tuple struct; name its fields, since columns have names"),
             ("struct Shape;", "a struct without fields; a table has at least one column"),
             ("struct Shape {}", "a struct without fields; a table has at least one column"),
             ("union Shape { a: i64 }", "a union"),
         ] {
-            let message = format!("`Record` is for structs with named fields, but `Shape` is {what}");
+            let message =
+                format!("`Record` can be derived only for structs with named fields, but `Shape` is {what}");
             assert_eq!(refused(code), message, "{code}");
         }
         for code in ["struct Pair<T> { a: T }", "struct Pair<'a> { a: &'a str }"] {
@@ -204,18 +205,18 @@ mod tests {
         for (code, message) in [
             (
                 "struct A { #[record(name = \"x\")] a: i64 }",
-                "a field takes `rename = \"…\"`, `rowtime`, `key` and `precision = …`",
+                "unknown attribute: a field accepts `rename = \"…\"`, `rowtime`, `key` and `precision = …`",
             ),
             (
                 "#[record(key)] struct A { a: i64 }",
                 "a struct takes only `crate = \"path\"`; the other attributes stand at a field",
             ),
-            ("struct A { #[record(rename = \"\")] a: i64 }", "a column needs a name"),
+            ("struct A { #[record(rename = \"\")] a: i64 }", "a column name must not be empty"),
             ("struct A { #[record(rename = \"b\")] a: i64, b: i64 }", "two fields have the column name `b`"),
-            ("struct A { #[record(precision = 10)] a: T }", "a timestamp's precision is 0 to 9"),
+            ("struct A { #[record(precision = 10)] a: T }", "timestamp precision must be between 0 and 9"),
             (
                 "struct A { #[record(rowtime)] a: T, #[record(rowtime)] b: T }",
-                "a record has one event time, but two fields say `rowtime`",
+                "only one field can be marked `rowtime`",
             ),
             (
                 "struct A { #[record(rowtime, precision = 6)] a: T }",
@@ -223,7 +224,7 @@ mod tests {
             ),
             (
                 "struct A { #[record(rename = \"$row_kind\")] a: i8 }",
-                "`$row_kind` is the column of a changelog's row kinds; take another name",
+                "`$row_kind` is reserved for the row kind of a changelog; choose another column name",
             ),
         ] {
             assert_eq!(refused(code), message, "{code}");

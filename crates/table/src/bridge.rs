@@ -46,14 +46,14 @@ where
     if let Some(rowtime) = rowtime {
         if let Some(at) = rowtime_column {
             return wrong(format!(
-                "The record of stream `{name}` says that its field `{}` is the event time; a column `{rowtime}` cannot be \
-                 as well",
+                "The record type of stream `{name}` already has the rowtime field `{}`, so the rowtime \
+                 column `{rowtime}` cannot be added",
                 columns[at].name
             ));
         }
         if columns.iter().any(|field| field.name == rowtime) {
             return wrong(format!(
-                "The record of stream `{name}` has a field `{rowtime}` already; call the rowtime column something else"
+                "The record type of stream `{name}` already has a field `{rowtime}`; choose another name for the rowtime column"
             ));
         }
         rowtime_column = Some(columns.len());

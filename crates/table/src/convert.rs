@@ -48,7 +48,8 @@ where
         batch: Records<T>,
         out: &mut dyn Output<RecordBatch>,
     ) -> OperatorResult<()> {
-        let columns = T::encode(&batch.values).map_err(|e| failed("a record does not fit its table", &e))?;
+        let columns =
+            T::encode(&batch.values).map_err(|e| failed("cannot convert a record to a table row", &e))?;
         match &self.rowtime {
             None => out.emit(columns),
             Some(name) => out.emit(with_rowtime(columns, name, T::CHANGELOG, batch.timestamps)?),
@@ -65,8 +66,8 @@ fn with_rowtime(
 ) -> OperatorResult<RecordBatch> {
     if timestamps.contains(&MIN_WATERMARK) {
         return Err(OperatorError::fatal(format!(
-            "a record has no event time, which the column `{name}` is to hold; give the stream timestamps by a watermark \
-             strategy first"
+            "a record has no event time for the rowtime column `{name}`; call \
+             assign_timestamps_and_watermarks on the stream first"
         )));
     }
     let times: ArrayRef = Arc::new(TimestampMillisecondArray::from(timestamps).with_timezone("UTC"));
@@ -105,8 +106,8 @@ where
             Some(column) => event_times(batch.column(column), &self.names[column])?,
             None => vec![MIN_WATERMARK; batch.num_rows()],
         };
-        let values =
-            T::decode(&batch, &self.names).map_err(|e| failed("a row does not fit its record", &e))?;
+        let values = T::decode(&batch, &self.names)
+            .map_err(|e| failed("cannot convert a table row to a record", &e))?;
         out.emit(Records::new(values, timestamps))
     }
 }

@@ -237,12 +237,12 @@ impl<'a> StreamTableEnvironment<'a> {
     fn statement(&self, statement: &Statement) -> Result<StatementResult, SqlError> {
         let refused = |what: &str| Err(SqlError::new(ErrorKind::Validation, what));
         match statement {
-            Statement::Query(_) => refused(
-                "The rows of a query go nowhere here; use `sql`, whose stream can be written to a sink",
-            ),
-            Statement::BeginStatementSet | Statement::EndStatementSet => {
-                refused("BEGIN STATEMENT SET is for a console; use EXECUTE STATEMENT SET BEGIN … END")
+            Statement::Query(_) => {
+                refused("`execute_sql` cannot return the rows of a query; use `sql`, which returns a stream")
             }
+            Statement::BeginStatementSet | Statement::EndStatementSet => refused(
+                "BEGIN STATEMENT SET is supported only in the SQL client; use EXECUTE STATEMENT SET BEGIN … END",
+            ),
             _ => {
                 let mut session = self.session.borrow_mut();
                 self.follow_parallelism(&mut session)?;
@@ -263,7 +263,7 @@ impl<'a> StreamTableEnvironment<'a> {
 fn not_a_query(what: &str) -> SqlError {
     SqlError::new(
         ErrorKind::Validation,
-        format!("One query is wanted, but this is {what}; other statements are for `execute_sql`"),
+        format!("Expected a single query, but found {what}; use `execute_sql` for other statements"),
     )
 }
 

@@ -24,7 +24,7 @@ pub(crate) fn runtime() -> OperatorResult<&'static Runtime> {
         builder.build().map_err(|error| error.to_string())
     });
     made.as_ref().map_err(|error| {
-        OperatorError::recoverable(format!("the threads for async calls cannot be started: {error}"))
+        OperatorError::recoverable(format!("cannot start the thread pool for async calls: {error}"))
     })
 }
 

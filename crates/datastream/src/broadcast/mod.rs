@@ -45,7 +45,7 @@ impl<R: Data, P: Pipeline<Out = R>> DataStream<R, P> {
         let (topology, ports) = self.close();
         if let Some(name) = state::duplicate(&descriptor) {
             topology.refuse(format!(
-                "broadcast state `{name}`: each state of an operator needs a name of its own"
+                "broadcast state `{name}` is declared twice: state names must be unique within an operator"
             ));
         }
         let parallelism = ports.parallelism;

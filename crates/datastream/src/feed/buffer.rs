@@ -131,7 +131,9 @@ impl<T> Buffer<T> {
             if repeats {
                 self.skip = position - end;
             } else if end > 0 {
-                return Err(OperatorError::fatal("the position in the checkpoint is of another run"));
+                return Err(OperatorError::fatal(
+                    "cannot restore the source: its checkpointed position belongs to another run of the program",
+                ));
             }
             self.first = position;
             self.records.clear();

@@ -159,7 +159,7 @@ fn await_emitted<T>(shared: &Shared<T>, job: &JobHandle, end: u64, timeout: Dura
         if position_seen.elapsed() >= timeout {
             let (left, ms) = (end - position, timeout.as_millis());
             return Err(format!(
-                "the job took none of the last {left} for {ms} ms (execution.checkpointing.timeout)"
+                "the job consumed none of the remaining {left} records for {ms} ms (execution.checkpointing.timeout)"
             ));
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -69,7 +69,9 @@ impl<T: Send + 'static> Shared<T> {
             }
         };
         let thread = std::thread::Builder::new().name("feed".into()).spawn(feed);
-        thread.map(drop).map_err(|e| OperatorError::recoverable(format!("the source has no thread: {e}")))
+        thread
+            .map(drop)
+            .map_err(|e| OperatorError::recoverable(format!("cannot start the source's feeder thread: {e}")))
     }
 }
 

@@ -77,8 +77,8 @@ impl<T> FeedReader<T> {
 impl<T: Data> SourceReader<Records<T>> for FeedReader<T> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         let position = split.payload.as_slice().try_into().map(u64::from_le_bytes);
-        let position =
-            position.map_err(|_| OperatorError::fatal("the position in the checkpoint is damaged"))?;
+        let position = position
+            .map_err(|_| OperatorError::fatal("the source's position in the checkpoint is corrupt"))?;
         let mut buffer = self.shared.lock();
         buffer.seek(position, self.shared.repeats)?;
         buffer.reader = Some(self.waker.clone());
@@ -98,7 +98,7 @@ impl<T: Data> SourceReader<Records<T>> for FeedReader<T> {
         let values = buffer.take(BATCH_SIZE);
         if values.is_empty() {
             return match buffer.ended {
-                Some(true) => Err(OperatorError::fatal("whoever gives the source its records has panicked")),
+                Some(true) => Err(OperatorError::fatal("the source's iterator, channel or stream panicked")),
                 // A job that is being stopped ends with its savepoint, not with its input.
                 Some(false) if buffer.stop == Stop::NotRequested => {
                     self.is_open = false;

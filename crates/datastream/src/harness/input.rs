@@ -63,14 +63,16 @@ where
     }
     if stream.pipeline.begin().parents() != inputs {
         return Err(Error::InvalidJob(
-            "a harness takes the operators of one task, from its inputs on: a stream that was dealt out anew behind an \
-             operator (key_by, rebalance, shared, …) begins another task, which needs a harness of its own"
+            "a test harness runs the operators of one task, but repartitioning after an operator (key_by, \
+             rebalance, shared, …) starts another task; test that task in a separate harness"
                 .into(),
         ));
     }
     stream.resolve();
     let node = fuse(stream.pipeline);
-    node.ok_or_else(|| Error::InvalidJob("there is no operator to be harnessed".into()))
+    node.ok_or_else(|| {
+        Error::InvalidJob("the test harness has no operator to run; apply one to the input stream".into())
+    })
 }
 
 /// The keys of a stream's records, as the exchange before it finds them.

@@ -309,7 +309,7 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let message = format!("there are records in flight after {} ms", timeout.as_millis());
+                let message = format!("records are still in flight after {} ms", timeout.as_millis());
                 return Err(Error::InvalidJob(message));
             }
             self.context.waker.wait(Some(deadline));
@@ -356,7 +356,9 @@ impl<B: Feed, O: Data> OperatorHarness<B, O> {
 
 fn checked_range(subtask: usize, parallelism: usize) -> Result<Range<u16>, Error> {
     if subtask >= parallelism {
-        return Err(Error::InvalidJob(format!("there is no subtask {subtask} of {parallelism}")));
+        return Err(Error::InvalidJob(format!(
+            "subtask index {subtask} is out of range for parallelism {parallelism}"
+        )));
     }
     Ok(range_of(subtask, parallelism, DEFAULT_MAX_PARALLELISM))
 }

@@ -98,7 +98,7 @@ impl LiveConfig {
             (Err(error), Some(last)) => {
                 let last = self.valid[last].1.downcast_ref::<Config<T>>().cloned();
                 if let Some(last) = &last {
-                    notice::warn(format_args!("{error}. The job goes on with revision {}", last.revision));
+                    notice::warn(format_args!("{error}. The job continues with revision {}", last.revision));
                     self.read.push((document.to_owned(), Box::new(last.clone())));
                 }
                 return Ok(last);

@@ -148,7 +148,7 @@ impl<K: Key + Sync> StateBackend<K> {
         let known = self.held.states.iter().position(|state| state.name == name);
         if name.starts_with('$') || known.is_some_and(|at| self.held.states[at].is_declared) {
             return Err(OperatorError::fatal(format!(
-                "state `{name}`: each state of an operator needs a name of its own that does not begin with $"
+                "state `{name}`: a state name must be unique within its operator, and must not start with $"
             )));
         }
         if let Some(ttl) = &ttl {
@@ -240,7 +240,7 @@ impl<K: Key + Sync> StateBackend<K> {
         self.restored = RestoredState::default();
         if let Some(Named { name, .. }) = self.held.states.iter().find(|state| !state.is_declared) {
             return Err(OperatorError::recoverable(format!(
-                "state `{name}` was declared when the subtask was another, and is not any more"
+                "state `{name}` was declared before rescaling, but not afterwards; `open` must declare the same states in every subtask"
             )));
         }
         Ok(())
@@ -255,7 +255,7 @@ impl<K: Key + Sync> StateBackend<K> {
             let mut timers = restored.keyed(name, TIMER)?.map(|frame| {
                 let (_, frame) = frame?;
                 let ((time, key), _) = codec::decode::<(Timestamp, K)>(&frame).map_err(|e| {
-                    OperatorError::fatal(format!("a timer of `{name}` in the checkpoint is damaged: {e}"))
+                    OperatorError::fatal(format!("a timer of `{name}` in the checkpoint is corrupt: {e}"))
                 })?;
                 Ok((key, time))
             });

@@ -132,8 +132,9 @@ impl<K: Key> Hot for Held<K> {
             return Ok(());
         }
         let state = self.states.get(state - FIRST_STATE);
-        let state =
-            state.ok_or_else(|| OperatorError::recoverable("a row on disk is of no state that there is"))?;
+        let state = state.ok_or_else(|| {
+            OperatorError::recoverable("a spill file is corrupt: a row refers to an unknown state")
+        })?;
         state.table.read(&mut self.keys, entry)
     }
 }

@@ -149,7 +149,7 @@ fn types(restored: &RestoredState) -> OperatorResult<Vec<(String, Schema)>> {
     items.dedup();
     let decode = |item: &[u8]| {
         postcard::from_bytes(item)
-            .map_err(|e| OperatorError::fatal(format!("a type in the checkpoint is damaged: {e}")))
+            .map_err(|e| OperatorError::fatal(format!("a type schema in the checkpoint is corrupt: {e}")))
     };
     items.into_iter().map(decode).collect()
 }
@@ -215,10 +215,11 @@ impl Reading {
         let Self { written, now, .. } = self;
         OperatorError::fatal(match is_read_by_name {
             true => format!(
-                "state `{name}` was written as `{written}`, and cannot be read as `{now}`: {reason}. A new field needs #[serde(default)], or to be an \
-                 Option; for anything else give the state's descriptor a function from the old type to the new one (migrate)"
+                "state `{name}` was written as `{written}`, and cannot be read as `{now}`: {reason}. A new field needs \
+                 #[serde(default)], or must be an Option; for other changes, register a conversion with \
+                 StateDescriptor::migrate"
             ),
-            false => format!("state `{name}` in the checkpoint is damaged: {reason}"),
+            false => format!("state `{name}` in the checkpoint is corrupt: {reason}"),
         })
     }
 }

@@ -86,7 +86,7 @@ impl Migration {
     /// It gives something else than the state holds.
     pub(super) fn mistaken<V>(&self, state: &str) -> OperatorError {
         let holds = type_name::<V>();
-        OperatorError::fatal(format!("state `{state}` holds {holds}, and its migration gives {}", self.to))
+        OperatorError::fatal(format!("state `{state}` holds {holds}, but its migration returns {}", self.to))
     }
 }
 

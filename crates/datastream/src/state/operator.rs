@@ -88,7 +88,7 @@ impl OperatorStateWriter {
     fn write<V: Data>(&mut self, name: &str, dealt: Dealt, items: impl IntoIterator<Item = V>) -> Result {
         if name.starts_with('$') || self.0.iter().any(|list| list.name == name) {
             return Err(format!(
-                "operator state `{name}`: each needs a name of its own that does not begin with $"
+                "operator state `{name}`: a state name must be unique within its operator, and must not start with $"
             )
             .into());
         }

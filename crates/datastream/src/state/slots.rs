@@ -198,7 +198,9 @@ impl<K: Key> Keys<K> {
     pub(super) fn enter(&self, found: Found) -> OperatorResult<&K> {
         self.slots.current.set(found.slot as usize);
         let kept = self.index.get_bucket(found.bucket).map(|(key, _)| key);
-        kept.ok_or_else(|| OperatorError::fatal("a key has gone while its records were processed"))
+        kept.ok_or_else(|| {
+            OperatorError::fatal("internal error: a key was removed while its records were being processed")
+        })
     }
 
     /// Forgets those of the keys that were found for which no state has a value.

@@ -181,9 +181,11 @@ impl<T, G, A> WatermarkStrategy<T, G, A> {
             return Err("with_idleness: the timeout must be greater than zero".into());
         }
         if self.alignment.is_some() && !at_source {
-            return Err("with_watermark_alignment: only sources can wait for others; assign the strategy directly behind \
-                        the source"
-                .into());
+            return Err(
+                "with_watermark_alignment: only sources can be aligned; assign the strategy directly \
+                        after the source"
+                    .into(),
+            );
         }
         Ok(())
     }

@@ -73,7 +73,7 @@ fn restored_watermark(
     let mut smallest = None;
     for item in restored.union(WATERMARK.0, WATERMARK.1)? {
         let (written_by, watermark): ((usize, usize), Timestamp) = postcard::from_bytes(item)
-            .map_err(|e| OperatorError::fatal(format!("a watermark in the checkpoint is damaged: {e}")))?;
+            .map_err(|e| OperatorError::fatal(format!("a watermark in the checkpoint is corrupt: {e}")))?;
         if written_by == subtask {
             return Ok(Some(watermark));
         }

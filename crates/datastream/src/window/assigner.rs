@@ -118,8 +118,8 @@ pub trait WindowAssigner<T>: Clone + Send + Sync + 'static {
 /// The event time of a record that must have one.
 pub(crate) fn event_time(timestamp: Timestamp) -> Result<Timestamp> {
     if timestamp == Timestamp::MIN {
-        return Err("the record has no event time, but the windows are of event time; assign timestamps and watermarks \
-                    before them, or use windows of processing time"
+        return Err("the record has no event time, which event-time windows require; call \
+                    assign_timestamps_and_watermarks before the window, or use processing-time windows"
             .into());
     }
     Ok(timestamp)

@@ -203,7 +203,9 @@ where
                 (windows.store, windows.cold) = (before.store, before.cold)
             }
             (Self::Aligned(_), Self::General(..)) | (Self::General(..), Self::Aligned(_)) => {
-                return Err(OperatorError::recoverable("the windows were of another kind before"));
+                return Err(OperatorError::recoverable(
+                    "internal error: the window operator changed its implementation during rescaling",
+                ));
             }
         }
         Ok(())
@@ -283,8 +285,8 @@ where
         self.assigner.check().map_err(fatal)?;
         if self.assigner.is_merging() && !self.trigger.can_merge() {
             return Err(OperatorError::fatal(
-                "a merging window assigner cannot be used with a trigger that does not support merging: give the windows a \
-                 trigger whose `can_merge` holds, or an assigner whose windows do not merge",
+                "a merging window assigner cannot be used with a trigger that does not support merging: use a trigger whose `can_merge` \
+                 returns true, or a non-merging assigner",
             ));
         }
         let (before, states) = before.map(Running::into_kept).unzip();

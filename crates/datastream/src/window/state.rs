@@ -46,7 +46,7 @@ impl<K: Key + Sync, W: Window> WindowStates<'_, K, W> {
     pub fn window_state<V: Data>(&mut self, name: &str) -> Result {
         if self.is_merging {
             return Err(Box::new(OperatorError::fatal(format!(
-                "state `{name}`: windows that merge, such as sessions, cannot have state per window; global_state is per key"
+                "state `{name}`: merging windows, such as sessions, do not support per-window state; use global_state, which is per key"
             ))));
         }
         let state = ValueState::<Vec<(W, V)>>::register(self.backend, format!("window:{name}"))?;
@@ -134,7 +134,7 @@ impl<W: Window> Declared<W> {
 fn undeclared<V>(kind: &str, name: &str) -> OperatorError {
     let of = type_name::<V>();
     OperatorError::fatal(format!(
-        "the window's function has no state `{name}` of {of}: call {kind}::<{of}>(\"{name}\") in its declare_state"
+        "the window function has not declared the state `{name}` of type {of}: call {kind}::<{of}>(\"{name}\") in its declare_state"
     ))
 }
 

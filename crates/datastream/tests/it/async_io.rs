@@ -410,5 +410,5 @@ fn without_capacity_there_is_no_job() {
     let env = StreamExecutionEnvironment::new();
     env.from_collection(0..10u64).ordered_wait(|n| async move { Ok(Some(n)) }, PATIENCE, 0).discard();
     let error = env.execute("none").expect_err("refused").to_string();
-    assert_eq!(error, "async calls need a capacity of at least 1, but it is 0");
+    assert_eq!(error, "the capacity of an async operator must be at least 1, but it is 0");
 }

@@ -222,7 +222,7 @@ fn broadcast_states_need_names_of_their_own_and_keep_their_types() {
         })
     };
     let error = with("rules", "rules").expect_err("refused").to_string();
-    assert!(error.contains("broadcast state `rules`") && error.contains("a name of its own"), "{error}");
+    assert!(error.contains("broadcast state `rules`") && error.contains("is declared twice"), "{error}");
 
     let mut harness = with("rules", "times").expect("one task");
     harness.push_second(rule("a", 1), 0).expect("goes on");

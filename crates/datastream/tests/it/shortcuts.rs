@@ -93,7 +93,7 @@ fn an_iterator_that_panics_fails_the_job() {
     let broken = (0..).inspect(|n| assert!(*n < 3, "a bug"));
     env.from_iterator(broken).discard();
     let error = env.execute("broken").expect_err("it fails").to_string();
-    assert!(error.contains("whoever gives the source its records has panicked"), "{error}");
+    assert!(error.contains("the source's iterator, channel or stream panicked"), "{error}");
 }
 
 #[test]

@@ -199,5 +199,5 @@ fn what_cannot_be_is_refused() {
     let strategy = WatermarkStrategy::<i64>::no_watermarks().with_watermark_alignment("g", second, second);
     env.from_collection([1i64]).map(|n| n).assign_timestamps_and_watermarks(strategy).discard();
     let error = env.execute("aligned").expect_err("refused").to_string();
-    assert!(error.starts_with("with_watermark_alignment: only sources can wait"), "{error}");
+    assert!(error.starts_with("with_watermark_alignment: only sources can be aligned"), "{error}");
 }

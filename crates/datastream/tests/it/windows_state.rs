@@ -98,6 +98,6 @@ fn state_that_is_not_declared_or_cannot_be_is_refused() -> Result {
     assert!(error.contains("call window_state::<u32>(\"own\") in its declare_state"), "{error}");
     let error =
         harness(EventTimeSessionWindows::with_gap(TEN), &["own"]).expect_err("they merge").to_string();
-    assert!(error.contains("windows that merge, such as sessions, cannot have state per window"), "{error}");
+    assert!(error.contains("merging windows, such as sessions, do not support per-window state"), "{error}");
     Ok(())
 }

@@ -310,7 +310,7 @@ fn wrong_registrations_are_refused() {
     let stream = job.source("bids", bids(), 2);
     let error = |job: &mut Job, name, rowtime| job.register(name, &stream, rowtime).unwrap_err().to_string();
     let message = error(&mut job, "bids", Some("ts"));
-    assert!(message.contains("says that its field `at` is the event time"), "{message}");
+    assert!(message.contains("already has the rowtime field `at`"), "{message}");
     job.register("bids", &stream, None).unwrap();
     let message = error(&mut job, "bids", None);
     assert!(
@@ -319,5 +319,5 @@ fn wrong_registrations_are_refused() {
     );
     let rows = job.source("counts", vec![(Count { auction: 1, n: 1 }, 0)], 1);
     let message = job.register("counts", &rows, Some("n")).unwrap_err().to_string();
-    assert!(message.contains("has a field `n` already"), "{message}");
+    assert!(message.contains("already has a field `n`"), "{message}");
 }

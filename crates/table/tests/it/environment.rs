@@ -209,7 +209,7 @@ fn errors_show_the_place_in_the_text() {
     let message = refused(env.sql::<Count>("SELECT visitor, COUNT(*) AS n FROM clicks GROUP BY visitor"));
     assert!(message.contains("A stream of rows doesn't support consuming update changes"), "{message}");
     let message = refused(env.sql::<Row>("SELECT 1; SELECT 2"));
-    assert!(message.contains("One query is wanted, but this is 2 statements"), "{message}");
+    assert!(message.contains("Expected a single query, but found 2 statements"), "{message}");
     let message =
         refused(env.sql::<Row>(
             "SELECT visitor FROM clicks WHERE secondsSpent > CAST(CONFIG('rules', 'most') AS INT)",
@@ -231,7 +231,7 @@ fn streams_of_another_environment_or_job_are_refused() {
     let (env, other) = (StreamExecutionEnvironment::new(), StreamExecutionEnvironment::new());
     let env = StreamTableEnvironment::create(&env);
     let message = refused(env.create_temporary_view("clicks", other.from_collection(clicks())));
-    assert_eq!(message, "the stream was made in another environment");
+    assert_eq!(message, "the stream belongs to another StreamExecutionEnvironment");
     env.create_temporary_view("clicks", env.from_collection(clicks())).unwrap();
     env.execute("first").unwrap();
     let message = refused(env.sql::<Row>("SELECT visitor FROM clicks"));
@@ -257,7 +257,10 @@ fn a_value_that_its_column_does_not_hold_fails_the_job_by_name() {
     env.sql::<Row>("SELECT `when` FROM late").unwrap().discard();
     let message = env.execute("late").unwrap_err().to_string();
     assert!(message.contains("late[ToTable]"), "{message}");
-    assert!(message.contains("a record does not fit its table: column `when`: 3084-12-12"), "{message}");
+    assert!(
+        message.contains("cannot convert a record to a table row: column `when`: 3084-12-12"),
+        "{message}"
+    );
     assert!(message.contains("is beyond what TIMESTAMP(9) NOT NULL holds"), "{message}");
 }
 

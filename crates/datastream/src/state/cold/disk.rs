@@ -52,9 +52,9 @@ impl Leaving {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(&end.to_le_bytes());
         self.bytes.extend_from_slice(&(state as u32).to_le_bytes());
-        codec.encode(entry, &mut self.bytes).map_err(|e| {
-            OperatorError::recoverable(format!("state that has no room in memory cannot be encoded: {e}"))
-        })?;
+        codec
+            .encode(entry, &mut self.bytes)
+            .map_err(|e| OperatorError::recoverable(format!("cannot serialize state for spilling: {e}")))?;
         self.rows.push((place, start..self.bytes.len()));
         Ok(())
     }
@@ -69,7 +69,7 @@ impl Leaving {
 pub(crate) fn entry_of(row: &[u8]) -> OperatorResult<(usize, &[u8])> {
     let parts = row.get(size_of::<Timestamp>()..).and_then(<[u8]>::split_first_chunk);
     let (state, entry) =
-        parts.ok_or_else(|| OperatorError::recoverable("a row of state on disk is too short"))?;
+        parts.ok_or_else(|| OperatorError::recoverable("a spill file is corrupt: a row is truncated"))?;
     Ok((u32::from_le_bytes(*state) as usize, entry))
 }
 
@@ -138,7 +138,7 @@ impl Disk {
             Ok(()) => hot.retain(&|hash| choice.leaves(hash).is_none()),
             // There may be room in memory still.
             Err(error) if error.is_recoverable() => {
-                notice::warn(format_args!("{error}. It stays in memory until the disk takes it"));
+                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
                 return Ok(false);
             }
             Err(error) => return Err(error),
@@ -239,7 +239,9 @@ impl Disk {
             }
             rows.read(|place, row| {
                 let (state, entry) = entry_of(row)?;
-                let unknown = || OperatorError::recoverable("a row on disk is of no state that there is");
+                let unknown = || {
+                    OperatorError::recoverable("a spill file is corrupt: a row refers to an unknown state")
+                };
                 let Saved { frames, unexpired } = states.get_mut(state).ok_or_else(unknown)?;
                 match unexpired.as_ref().map(|unexpired| unexpired(entry)).transpose()? {
                     None => frames.push_bytes(writer, key_group_of(place), entry),

@@ -248,8 +248,9 @@ impl Room {
         let memory = self.share.memory();
         let (limit, directory) = (memory.limit() >> 20, memory.directory().display());
         notice::warn(format_args!(
-            "state has no room in {limit} MiB: keys that were not used for long go to {directory}, and come back more slowly. Raise \
-             taskmanager.memory.managed.size, or set state.backend.type to hashmap, if there is more memory"
+            "state exceeds its memory budget of {limit} MiB: idle keys are spilled to {directory}, which \
+             slows access to them. If more memory is available, raise taskmanager.memory.managed.size, or \
+             set state.backend.type to hashmap"
         ));
     }
 }

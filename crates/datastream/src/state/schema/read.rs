@@ -70,7 +70,8 @@ impl Fault {
 
 /// The next plain value.
 pub(super) fn next<'de, T: Deserialize<'de>>(input: &mut Input<'de>) -> Result<T, Fault> {
-    T::deserialize(&mut input.bytes).map_err(|error| Fault::custom(format_args!("it is damaged: {error}")))
+    T::deserialize(&mut input.bytes)
+        .map_err(|error| Fault::custom(format_args!("the stored value is corrupt: {error}")))
 }
 
 /// How many elements follow.
@@ -105,7 +106,7 @@ impl<'r> Reader<'r, '_> {
                 return Ok(self);
             }
         }
-        Err(Fault::custom(format_args!("it is not known what `{name}` is")))
+        Err(Fault::custom(format_args!("the checkpoint has no schema for `{name}`")))
     }
 
     /// The one value in a struct that is but a name for it.
@@ -120,9 +121,10 @@ impl<'r> Reader<'r, '_> {
     /// A number that `visit` would round.
     fn refuse_rounding(&self, kind: &str, fits: &[Plain]) -> Result<(), Fault> {
         match self.schema {
-            Schema::Plain(plain) if !fits.contains(plain) => {
-                Err(Fault::custom(format_args!("it was {}, which does not fit into {kind}", plain.name())))
-            }
+            Schema::Plain(plain) if !fits.contains(plain) => Err(Fault::custom(format_args!(
+                "the stored type is {}, which does not fit into {kind}",
+                plain.name()
+            ))),
             _ => Ok(()),
         }
     }
@@ -132,7 +134,9 @@ impl<'r> Reader<'r, '_> {
 fn whole<T>(value: T, left: usize) -> Result<T, Fault> {
     match left {
         0 => Ok(value),
-        left => Err(Fault::custom(format_args!("{left} of its parts are not known any more"))),
+        left => Err(Fault::custom(format_args!(
+            "the stored value has {left} more elements than the current type"
+        ))),
     }
 }
 
@@ -190,9 +194,11 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
                 let value = visitor.visit_map(&mut fields)?;
                 whole(value, fields.fields.len())
             }
-            Schema::Enum(..) => Err(Fault::custom("it was an enum")),
+            Schema::Enum(..) => {
+                Err(Fault::custom("the stored value is an enum, but the current type is not"))
+            }
             Schema::Recursive(_) | Schema::Unclear(..) | Schema::Opaque => {
-                Err(Fault::custom("it is not known what it was"))
+                Err(Fault::custom("the checkpoint has no schema for the stored value"))
             }
         }
     }
@@ -266,7 +272,9 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
             && !known.is_empty()
             && !known.iter().any(|(field, _)| fields.contains(&field.as_str()))
         {
-            return Err(Fault::custom(format_args!("`{name}` has none of the fields that `{was}` had")));
+            return Err(Fault::custom(format_args!(
+                "`{name}` has none of the fields of the stored type `{was}`"
+            )));
         }
         self.deserialize_any(visitor)
     }
@@ -283,17 +291,19 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
             Schema::Enum(_, variants) => {
                 let index = next::<u32>(input)? as usize;
                 let variant = variants.get(index);
-                let (name, holds) = variant.ok_or_else(|| Fault::custom("it is damaged: no such variant"))?;
+                let (name, holds) = variant.ok_or_else(|| {
+                    Fault::custom("the stored value is corrupt: its variant index is out of range")
+                })?;
                 (name, holds)
             }
             Schema::Unclear(_, variant) => {
                 next::<u32>(input)?;
                 match &**variant {
                     holds @ (Schema::Tuple(name, _) | Schema::Struct(name, _)) => (name, holds),
-                    _ => return Err(Fault::custom("it is not known what it was")),
+                    _ => return Err(Fault::custom("the checkpoint has no schema for the stored value")),
                 }
             }
-            _ => return Err(Fault::custom("it was no enum")),
+            _ => return Err(Fault::custom("the current type is an enum, but the stored value is not")),
         };
         visitor.visit_enum(Variant { name, holds, around: &around, input })
     }
@@ -417,7 +427,8 @@ impl<'de> MapAccess<'de> for &mut Fields<'_, 'de> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Fault> {
-        let (name, schema) = self.next.ok_or_else(|| Fault::custom("a value without a field"))?;
+        let (name, schema) =
+            self.next.ok_or_else(|| Fault::custom("a field's value was requested before its name"))?;
         let reader = Reader { schema, around: Some(self.around), input: &mut *self.input };
         seed.deserialize(reader).map_err(|fault| fault.within(name))
     }
@@ -452,7 +463,10 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     fn unit_variant(self) -> Result<(), Fault> {
         match self.holds {
             Schema::Unit => Ok(()),
-            _ => Err(Fault::custom(format_args!("the variant `{}` held something", self.name))),
+            _ => Err(Fault::custom(format_args!(
+                "the stored variant `{}` has fields, but the current one has none",
+                self.name
+            ))),
         }
     }
 

@@ -138,7 +138,7 @@ fn what_does_not_fit_is_refused_and_named() {
     let text = read::<Text>(&schema, &bytes).expect_err("refused");
     assert_eq!(text, "`id`: invalid type: integer `700`, expected a string");
     let other = read::<Other>(&schema, &bytes).expect_err("refused");
-    assert_eq!(other, "`Other` has none of the fields that `Old` had");
+    assert_eq!(other, "`Other` has none of the fields of the stored type `Old`");
     assert!(read::<Narrow>(&schema, &bytes).expect_err("refused").starts_with("`id`: invalid value"));
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "it is never made")]
@@ -146,7 +146,7 @@ fn what_does_not_fit_is_refused_and_named() {
         share: f32,
     }
     let rounded = read::<Rounded>(&schema, &bytes).expect_err("refused");
-    assert_eq!(rounded, "`share`: it was f64, which does not fit into f32");
+    assert_eq!(rounded, "`share`: the stored type is f64, which does not fit into f32");
     assert!(read::<(u32, f64)>(&schema, &bytes[..3]).is_err(), "damaged");
 }
 
@@ -173,7 +173,7 @@ fn a_field_with_several_names_has_its_own_in_the_schema() {
 }
 
 #[test]
-fn a_damaged_type_does_not_use_up_the_stack() {
+fn a_corrupt_fingerprint_does_not_overflow_the_stack() {
     assert!(super::parse::parse(&"[".repeat(1 << 20)).is_none());
     assert!(super::parse::parse(&"Option<".repeat(1 << 20)).is_none());
 }
