@@ -6,7 +6,7 @@ use streamkeeper_dataflow::time::Timestamp;
 use crate::chain::Push;
 
 /// The number of buffered records at which an operator forwards them.
-const FULL: usize = 1024;
+const FLUSH_RECORDS: usize = 1024;
 
 /// Collects the records that a function emits. They are sent downstream after the function returns.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl<O> Collector<O> {
     /// Whether it holds so many that no more should wait for others.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
-        self.records.len() >= FULL
+        self.records.len() >= FLUSH_RECORDS
     }
 
     /// Passes everything on.

@@ -10,7 +10,6 @@ use streamkeeper_dataflow::graph::Exchange;
 use streamkeeper_dataflow::time::Timestamp;
 
 use crate::Data;
-use crate::begin::{FromPorts, FromTwo};
 use crate::chain::{Logic, Pipeline, Push, Stage, Then};
 use crate::co_process::{Co, CoProcessFunction, KeyedCoProcessFunction};
 use crate::env::Topology;
@@ -18,6 +17,7 @@ use crate::key::{BothKeys, KeyFn, KeySelector};
 use crate::keyed::KeyedStream;
 use crate::process::{KeyedProcess, Process};
 use crate::stream::DataStream;
+use crate::task_input::{FromPorts, FromTwo};
 
 /// A stream that can be passed to the `connect` method of `Left`, a stream or a keyed stream.
 #[diagnostic::on_unimplemented(

@@ -19,17 +19,17 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Data;
 use crate::async_io::runtime::runtime;
-use crate::begin::FromSource;
 use crate::chain::OperatorMeta;
 use crate::config_source::{ConfigSource, Follow};
 use crate::error::{Error, operator_error};
 use crate::executor::{PipelineExecutor, StreamGraph};
+use crate::fallback_log;
 use crate::feed::{Feed, FeedHandle, Retention};
 use crate::parallelism::Parallelism;
 use crate::source::{CollectionSource, NumberSequenceSource};
 use crate::state::UnclaimedPolicy;
 use crate::stream::DataStream;
-use crate::warnings;
+use crate::task_input::FromSource;
 use crate::watermark::{TimestampAssigner, WatermarkGenerator, WatermarkStrategy};
 
 /// A sink that is added to the graph when its settings are known.
@@ -78,7 +78,7 @@ impl Topology {
     }
 
     /// Why the job cannot be executed, if so.
-    pub(crate) fn take_refusal(&self) -> Option<String> {
+    pub(crate) fn take_error(&self) -> Option<String> {
         self.refused.take().into_iter().next()
     }
 
@@ -227,7 +227,7 @@ impl StreamExecutionEnvironment {
     pub fn set(&self, key: &str, value: &str) -> Result<(), Error> {
         let mut config = self.config.borrow_mut();
         if let Some(warning) = config.set(key, value).map_err(Error::Configuration)? {
-            match warnings::are_shown() {
+            match fallback_log::are_shown() {
                 true => tracing::warn!("{warning}"),
                 false => self.warnings.borrow_mut().push(warning),
             }
@@ -429,7 +429,7 @@ impl StreamExecutionEnvironment {
                 "execute_async() is not supported in a cluster, because its handle controls only a local job; use execute()".into(),
             ));
         }
-        warnings::show();
+        fallback_log::show();
         self.warnings.take().iter().for_each(|warning| tracing::warn!("{warning}"));
         let graph = self.graph()?;
         let documents = self.documents.take();
@@ -495,7 +495,7 @@ impl StreamExecutionEnvironment {
         let graph = self.topology.graph.replace(empty);
         self.topology.generated.borrow_mut().clear();
         self.topology.unclaimed.take().set_drop(self.config.borrow().job().allow_non_restored_state);
-        if let Some(reason) = self.topology.take_refusal() {
+        if let Some(reason) = self.topology.take_error() {
             return Err(Error::InvalidJob(reason));
         }
         if graph.vertices.is_empty() {

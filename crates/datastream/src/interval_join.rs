@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::key::{Key, KeySelector};
 use crate::keyed::KeyedStream;
 use crate::process::{Config, KeyedContext, LiveConfig, OpenContext, TaskInfo, TimeDomain};
-use crate::side::{OutputTag, Sides};
+use crate::side_output::{OutputTag, Sides};
 use crate::state::ValueState;
 use crate::stream::DataStream;
 

@@ -12,7 +12,7 @@ use streamkeeper_dataflow::key_group::{self, fold, hash_bytes, hash_i64, hash_i1
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
-use crate::state::{Found, Keys};
+use crate::state::{KeySlot, Keys};
 
 /// A type with a hash that is stable across processes and releases. The hash decides the key group. Structs
 /// and enums can use `#[derive(KeyHash)]`.
@@ -202,7 +202,7 @@ pub trait CurrentKey<T>: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the subtask does not own the key group.
-    fn find(&self, value: &T, keys: &mut Keys<Self::Key>) -> OperatorResult<Found>;
+    fn find(&self, value: &T, keys: &mut Keys<Self::Key>) -> OperatorResult<KeySlot>;
 
     /// Returns the hash of the key of `value`, and whether the key is in memory.
     fn locate(&self, value: &T, keys: &Keys<Self::Key>) -> (u64, bool);
@@ -215,7 +215,7 @@ where
     type Key = S::Key;
 
     #[inline]
-    fn find(&self, value: &T, keys: &mut Keys<S::Key>) -> OperatorResult<Found> {
+    fn find(&self, value: &T, keys: &mut Keys<S::Key>) -> OperatorResult<KeySlot> {
         self.with(value, |key| keys.find(key))
     }
 
@@ -237,7 +237,7 @@ where
     type Key = S1::Key;
 
     #[inline]
-    fn find(&self, value: &Either<A, B>, keys: &mut Keys<S1::Key>) -> OperatorResult<Found> {
+    fn find(&self, value: &Either<A, B>, keys: &mut Keys<S1::Key>) -> OperatorResult<KeySlot> {
         match value {
             Either::First(value) => self.0.find(value, keys),
             Either::Second(value) => self.1.find(value, keys),

@@ -11,13 +11,13 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::Data;
 use crate::aggregate::AggregateFunction;
-use crate::begin::FromPorts;
 use crate::chain::{Logic, Push, Stage, Then};
 use crate::env::Topology;
 use crate::key::{Key, KeySelector};
 use crate::process::{KeyedProcess, KeyedProcessFunction};
 use crate::state::Values;
 use crate::stream::DataStream;
+use crate::task_input::FromPorts;
 
 /// A stream that is partitioned by key. Its operators can use keyed state and timers. Created by
 /// [`DataStream::key_by`].

@@ -19,7 +19,7 @@
 //! # Ok::<(), streamkeeper_datastream::Error>(())
 //! ```
 //!
-//! # What happens to a job
+//! # How a job runs
 //!
 //! Methods on streams only build the job graph. Consecutive operators are chained into one **task**, which is
 //! compiled as one function ([`chain`]). A task ends at a repartitioning ([`DataStream::key_by`],
@@ -40,7 +40,7 @@
 //! An error or a panic in user code fails the task, never the process. The message names the operator,
 //! subtask and attempt.
 //!
-//! # Where to find what
+//! # Overview of the API
 //!
 //! - [`StreamExecutionEnvironment`]: sources and execution
 //! - [`DataStream`] and [`KeyedStream`]: transformations and sinks
@@ -54,7 +54,6 @@
 mod aggregate;
 mod aggregations;
 pub mod async_io;
-mod begin;
 pub mod broadcast;
 pub mod chain;
 mod co_process;
@@ -65,6 +64,7 @@ pub mod connector;
 mod env;
 mod error;
 mod executor;
+mod fallback_log;
 mod feed;
 mod harness;
 pub mod interval_join;
@@ -75,20 +75,19 @@ mod parallelism;
 mod partition;
 mod ports;
 pub mod process;
-mod side;
+mod side_output;
 mod sink;
 mod source;
 mod stages;
 pub mod state;
 mod stream;
-mod warnings;
+mod task_input;
 mod watermark;
 pub mod window;
 mod with_state;
 
 pub use aggregate::AggregateFunction;
 pub use async_io::{AsyncDataStream, AsyncFn, AsyncFunction, AsyncRetryStrategy};
-pub use begin::{FromPorts, FromSource, FromTwo};
 pub use broadcast::{
     BroadcastConnectedStream, BroadcastDescriptor, BroadcastProcessFunction, BroadcastState, BroadcastStream,
     KeyedBroadcastConnectedStream, KeyedBroadcastContext, KeyedBroadcastProcessFunction, MapStateDescriptor,
@@ -108,7 +107,7 @@ pub use ports::StreamInputs;
 pub use process::{
     Config, KeyedContext, KeyedProcessFunction, OpenContext, ProcessContext, ProcessFunction, TimeDomain,
 };
-pub use side::{OutputTag, Sides};
+pub use side_output::{OutputTag, Sides};
 pub use sink::Collected;
 pub use stream::{DataStream, DataStreamSink};
 pub use streamkeeper_dataflow::batch::{Either, Records};
@@ -134,6 +133,7 @@ pub use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 /// # Ok::<(), streamkeeper_datastream::Error>(())
 /// ```
 pub use streamkeeper_derive::KeyHash;
+pub use task_input::{FromPorts, FromSource, FromTwo};
 pub use watermark::{
     AssignLogic, AssignTimestampsAndWatermarks, BoundedOutOfOrderness, NoWatermarks, RecordTimestamps,
     TimestampAssigner, WatermarkGenerator, WatermarkOutput, WatermarkStrategy,

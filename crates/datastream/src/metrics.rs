@@ -76,7 +76,7 @@ macro_rules! metric {
 }
 
 metric! {
-    /// A number that only grows.
+    /// A metric that counts upwards.
     Counter: metrics::Counter, counter
 }
 
@@ -100,7 +100,7 @@ impl Counter {
 }
 
 metric! {
-    /// A number that goes up and down.
+    /// A metric that reports the last value set.
     Gauge: own_metrics::Level, level
 }
 
@@ -118,7 +118,8 @@ impl Gauge {
 }
 
 metric! {
-    /// How values are distributed. Shown are their count, and of the latest 1,024 the median, `p95`, `p99` and the maximum.
+    /// A metric for a distribution of values. It reports their count, and the median, `p95`, `p99` and
+    /// maximum of the latest 1,024.
     Histogram: own_metrics::Histogram, histogram
 }
 

@@ -9,9 +9,9 @@ use streamkeeper_dataflow::batch::Records;
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, Port};
 
-use crate::begin::{FromPorts, Upstream};
 use crate::chain::Pipeline;
 use crate::parallelism::Parallelism;
+use crate::task_input::{FromPorts, Upstream};
 use crate::{Data, DataStream, Error, StreamExecutionEnvironment};
 
 /// The graph inputs through which an operator reads a stream.

@@ -11,7 +11,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use crate::Data;
 
 /// The number of records that a reader emits per batch.
-const BATCH: usize = 2048;
+const BATCH_SIZE: usize = 2048;
 const SPLIT: &str = "collection";
 
 /// A list of records, read in order by one subtask.
@@ -24,9 +24,9 @@ impl<T> CollectionSource<T> {
 }
 
 /// An enumerator over the unassigned splits.
-pub(crate) struct Pending(Vec<Split>);
+pub(crate) struct PendingSplits(Vec<Split>);
 
-impl SplitEnumerator for Pending {
+impl SplitEnumerator for PendingSplits {
     fn next_split(&mut self, _: usize) -> Assignment {
         self.0.pop().map_or(Assignment::NoMoreSplits, Assignment::Split)
     }
@@ -40,7 +40,7 @@ impl SplitEnumerator for Pending {
     }
 }
 
-impl Pending {
+impl PendingSplits {
     /// The splits of a checkpoint, or those that `first` gives; the last one goes out first.
     pub(crate) fn open(
         restored: Option<&[u8]>,
@@ -58,7 +58,7 @@ impl Pending {
 
 impl<T: Data + Sync> Source<Records<T>> for CollectionSource<T> {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
-        Pending::open(restored, || {
+        PendingSplits::open(restored, || {
             vec![Split { id: SPLIT.into(), payload: vec![0; 8], watermark: MIN_WATERMARK }]
         })
     }
@@ -92,7 +92,7 @@ impl<T: Data> SourceReader<Records<T>> for CollectionReader<T> {
 
     fn poll(&mut self, _: Timestamp) -> OperatorResult<Poll<Records<T>>> {
         let Some(next) = self.next else { return Ok(Poll::NeedSplit) };
-        let end = (next + BATCH).min(self.records.len());
+        let end = (next + BATCH_SIZE).min(self.records.len());
         if next == end {
             self.next = None;
             return Ok(Poll::SplitEnd(SPLIT.into()));
@@ -148,7 +148,7 @@ impl Source<Records<u64>> for NumberSequenceSource {
                 NumberRange { next: bound(part), end: bound(part + 1) }.split(format!("numbers-{part}"))
             })
             .collect::<OperatorResult<_>>()?;
-        Pending::open(restored, || splits)
+        PendingSplits::open(restored, || splits)
     }
 
     fn reader(&self, _: &OperatorContext) -> OperatorResult<Box<dyn SourceReader<Records<u64>>>> {
@@ -173,7 +173,7 @@ impl SourceReader<Records<u64>> for NumberReader {
 
     fn poll(&mut self, _: Timestamp) -> OperatorResult<Poll<Records<u64>>> {
         let Some((id, range)) = self.0.last_mut() else { return Ok(Poll::NeedSplit) };
-        let end = range.end.min(range.next.saturating_add(BATCH as u64));
+        let end = range.end.min(range.next.saturating_add(BATCH_SIZE as u64));
         if range.next >= end {
             let split = id.clone();
             self.0.pop();

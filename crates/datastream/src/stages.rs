@@ -47,7 +47,7 @@ macro_rules! function {
 }
 
 function! {
-    /// One record for each.
+    /// The stage of `DataStream::map`.
     Map
 }
 stateless!(Map, [I: 'static, O: Data, F], I, O, [FnMut(I) -> O]);
@@ -62,7 +62,7 @@ impl<I, O, F: FnMut(I) -> O> Logic<I> for Map<F, O> {
 }
 
 function! {
-    /// One record for each, or an error.
+    /// The stage of `DataStream::try_map`.
     TryMap
 }
 stateless!(TryMap, [I: 'static, O: Data, F], I, O, [FnMut(I) -> Result<O>]);
@@ -77,7 +77,7 @@ impl<I, O, F: FnMut(I) -> Result<O>> Logic<I> for TryMap<F, O> {
 }
 
 function! {
-    /// Only those for which the function holds.
+    /// The stage of `DataStream::filter`.
     Filter
 }
 stateless!(Filter, [O: Data, F], O, O, [FnMut(&O) -> bool]);
@@ -92,7 +92,7 @@ impl<O, F: FnMut(&O) -> bool> Logic<O> for Filter<F, O> {
 }
 
 function! {
-    /// Any number of records for each, from an iterator.
+    /// The stage of `DataStream::flat_map`.
     FlatMap
 }
 
@@ -124,7 +124,7 @@ where
 }
 
 function! {
-    /// Any number of records for each, given to a collector.
+    /// The stage of `DataStream::flat_map_with`.
     FlatMapWith
 }
 
@@ -159,7 +159,7 @@ impl<I, O, F: FnMut(I, &mut Collector<O>)> Logic<I> for Collecting<F, O> {
 }
 
 function! {
-    /// The same records, looked at.
+    /// The stage of `DataStream::inspect`.
     Inspect
 }
 stateless!(Inspect, [O: Data, F], O, O, [FnMut(&O)]);

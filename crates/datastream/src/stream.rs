@@ -13,7 +13,6 @@ use streamkeeper_dataflow::graph::{Exchange, OperatorNode};
 use streamkeeper_dataflow::sink::{Sink, node};
 
 use crate::Data;
-use crate::begin::{FromPorts, FromSource, Upstream};
 use crate::chain::{Begin, OperatorMeta, Pipeline, Stage, Then};
 use crate::collector::Collector;
 use crate::env::Topology;
@@ -23,9 +22,10 @@ use crate::keyed::KeyedStream;
 use crate::parallelism::Parallelism;
 use crate::partition::{Global, PartitionFn, Shuffle};
 use crate::process::{Process, ProcessFunction};
-use crate::side::OutputTag;
+use crate::side_output::OutputTag;
 use crate::sink::{Collected, Discard, ForEach, Print};
 use crate::stages::{Filter, FlatMap, FlatMapWith, Inspect, Map, TryMap};
+use crate::task_input::{FromPorts, FromSource, Upstream};
 use crate::watermark::{TimestampAssigner, WatermarkGenerator, WatermarkStrategy};
 
 /// A stream of records of type `T`.

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     fn refused(code: &str) -> String {
-        record(&syn::parse_str(code).unwrap()).unwrap_err().to_string()
+        expand(&syn::parse_str(code).unwrap()).unwrap_err().to_string()
     }
 
     #[test]
@@ -207,10 +207,7 @@ mod tests {
                 "struct A { #[record(name = \"x\")] a: i64 }",
                 "unknown attribute: a field accepts `rename = \"…\"`, `rowtime`, `key` and `precision = …`",
             ),
-            (
-                "#[record(key)] struct A { a: i64 }",
-                "a struct takes only `crate = \"path\"`; the other attributes stand at a field",
-            ),
+            ("#[record(key)] struct A { a: i64 }", "`#[record]` on a type accepts only `crate = \"path\"`"),
             ("struct A { #[record(rename = \"\")] a: i64 }", "a column name must not be empty"),
             ("struct A { #[record(rename = \"b\")] a: i64, b: i64 }", "two fields have the column name `b`"),
             ("struct A { #[record(precision = 10)] a: T }", "timestamp precision must be between 0 and 9"),
@@ -220,7 +217,7 @@ mod tests {
             ),
             (
                 "struct A { #[record(rowtime, precision = 6)] a: T }",
-                "event time has milliseconds: a `rowtime` field cannot have precision 6, 3 at most",
+                "event time is in milliseconds: the precision of a `rowtime` field must be at most 3, not 6",
             ),
             (
                 "struct A { #[record(rename = \"$row_kind\")] a: i8 }",
@@ -233,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_raw_name_is_a_column_without_its_prefix() {
-        let code = record(&syn::parse_str("struct A { r#type: i64 }").unwrap()).unwrap().to_string();
+        let code = expand(&syn::parse_str("struct A { r#type: i64 }").unwrap()).unwrap().to_string();
         assert!(code.contains("Field :: new (\"type\""), "{code}");
     }
 }

@@ -19,10 +19,10 @@ use std::future::Future;
 use std::time::Duration;
 
 use crate::Data;
-use crate::begin::FromPorts;
 use crate::chain::{Pipeline, Then};
 use crate::error::Result;
 use crate::stream::DataStream;
+use crate::task_input::FromPorts;
 
 pub use function::{AsyncFn, AsyncFunction};
 pub use operator::AsyncWait;

@@ -1,7 +1,7 @@
 //! `KeyedBroadcastProcessFunction` and its operator.
 //!
 //! For main-stream records and timers, the function runs as a [`KeyedProcessFunction`] that reads broadcast
-//! state ([`Ruled`]). Broadcast records have no key, and are processed separately.
+//! state ([`WithBroadcastState`]). Broadcast records have no key, and are processed separately.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -187,13 +187,13 @@ impl<K, State> std::ops::DerefMut for KeyedBroadcastContext<'_, K, State> {
 
 /// The user's function with its broadcast state, which is set when it is opened.
 #[derive(Clone)]
-pub(crate) struct Ruled<F, B, R> {
+pub(crate) struct WithBroadcastState<F, B, R> {
     function: F,
     broadcast: Option<B>,
     rules: PhantomData<fn() -> R>,
 }
 
-impl<K, I, R, F> KeyedProcessFunction<K, I> for Ruled<F, F::Broadcast, R>
+impl<K, I, R, F> KeyedProcessFunction<K, I> for WithBroadcastState<F, F::Broadcast, R>
 where
     R: Data,
     F: KeyedBroadcastProcessFunction<K, I, R>,
@@ -250,7 +250,7 @@ where
     S: KeySelector<I>,
     S::Key: Sync,
 {
-    main: KeyedProcessLogic<I, Ruled<F, F::Broadcast, R>, S>,
+    main: KeyedProcessLogic<I, WithBroadcastState<F, F::Broadcast, R>, S>,
     descriptor: D,
     subtask: usize,
 }
@@ -267,7 +267,8 @@ where
     type Logic = KeyedBroadcastLogic<I, R, F, S, D>;
 
     fn logic(&self) -> Self::Logic {
-        let function = Ruled { function: self.function.clone(), broadcast: None, rules: PhantomData };
+        let function =
+            WithBroadcastState { function: self.function.clone(), broadcast: None, rules: PhantomData };
         let main = KeyedProcess { function, selector: self.selector.clone() };
         KeyedBroadcastLogic { main: main.logic(), descriptor: self.descriptor.clone(), subtask: 0 }
     }

@@ -16,13 +16,13 @@ use std::rc::Rc;
 use streamkeeper_dataflow::graph::Exchange;
 
 use crate::Data;
-use crate::begin::FromPorts;
 use crate::chain::Pipeline;
 use crate::connect::{Connect, Two};
 use crate::env::Topology;
 use crate::key::KeySelector;
 use crate::keyed::KeyedStream;
 use crate::stream::DataStream;
+use crate::task_input::FromPorts;
 
 pub use keyed::{KeyedBroadcast, KeyedBroadcastContext, KeyedBroadcastProcessFunction};
 pub use process::{Broadcast, BroadcastProcessFunction};

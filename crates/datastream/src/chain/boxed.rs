@@ -12,9 +12,9 @@ use streamkeeper_dataflow::graph::{Exchange, Input, JobGraph, OperatorNode, Port
 use super::pipeline::WATERMARKS;
 use super::{Begin, OperatorMeta, Pipeline, Push, Rest, Then};
 use crate::Data;
-use crate::begin::{FromPorts, fuse, same};
 use crate::parallelism::Parallelism;
 use crate::stream::DataStream;
+use crate::task_input::{FromPorts, fuse, same};
 use crate::watermark::{
     AssignTimestampsAndWatermarks, TimestampAssigner, WatermarkGenerator, WatermarkStrategy,
 };

@@ -9,10 +9,10 @@ use streamkeeper_dataflow::graph::{JobGraph, OperatorNode, Port};
 
 use super::{Feed, Linked, OperatorMeta, Push, Stage};
 use crate::Data;
-use crate::begin::FromPorts;
 use crate::parallelism::Parallelism;
 use crate::state::{UnclaimedPolicy, UnclaimedStates};
 use crate::stream::DataStream;
+use crate::task_input::FromPorts;
 use crate::watermark::{
     AssignTimestampsAndWatermarks, TimestampAssigner, WatermarkGenerator, WatermarkStrategy,
 };

@@ -59,11 +59,10 @@ pub trait Push<I>: Running {
     /// # Errors
     /// Stops at the first error of an operator, and returns it.
     #[inline]
-    fn push_all(
-        &mut self,
-        values: impl Iterator<Item = I>,
-        timestamps: Vec<Timestamp>,
-    ) -> OperatorResult<()> {
+    fn push_all(&mut self, values: impl Iterator<Item = I>, timestamps: Vec<Timestamp>) -> OperatorResult<()>
+    where
+        Self: Sized,
+    {
         values.zip(timestamps).try_for_each(|(value, timestamp)| self.push(value, timestamp))
     }
 }

@@ -28,7 +28,7 @@ use self::buffer::{Buffer, Stop};
 use self::drain::Feeder;
 use self::reader::FeedReader;
 use crate::Data;
-use crate::source::Pending;
+use crate::source::PendingSplits;
 
 /// How often a feeder that waits for room checks whether the job has ended.
 const JOB_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl<T: Send + 'static> Shared<T> {
     fn start_feeder(self: &Arc<Self>) -> OperatorResult<()> {
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(mut next) = next else { return Ok(()) };
-        let (end, feeder) = (End(Arc::downgrade(self)), self.feeder.clone());
+        let (end, feeder) = (FeederGuard(Arc::downgrade(self)), self.feeder.clone());
         let feed = move || {
             feeder.register_thread();
             while let Some(record) = feeder.pull(&mut next) {
@@ -100,9 +100,9 @@ impl<T> Shared<T> {
 }
 
 /// Notifies the reader when the feeder thread ends, also by a panic.
-struct End<T>(Weak<Shared<T>>);
+struct FeederGuard<T>(Weak<Shared<T>>);
 
-impl<T> Drop for End<T> {
+impl<T> Drop for FeederGuard<T> {
     fn drop(&mut self) {
         if let Some(shared) = self.0.upgrade() {
             let mut buffer = shared.lock();
@@ -133,7 +133,7 @@ impl<T: Data> Feed<T> {
 impl<T: Data> Source<Records<T>> for Feed<T> {
     fn enumerator(&self, _: usize, restored: Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> {
         self.0.lock().is_deployed = true;
-        Pending::open(restored, || {
+        PendingSplits::open(restored, || {
             vec![Split { id: SPLIT.into(), payload: vec![0; 8], watermark: MIN_WATERMARK }]
         })
     }

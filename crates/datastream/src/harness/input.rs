@@ -13,13 +13,13 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use super::{HarnessSnapshot, OperatorHarness};
 use crate::Data;
-use crate::begin::{FromPorts, FromTwo, Upstream, fuse};
 use crate::chain::{Begin, Emit, Feed, Fused, Pipeline};
 use crate::env::Topology;
 use crate::error::Error;
 use crate::parallelism::Parallelism;
 use crate::source::CollectionSource;
 use crate::stream::DataStream;
+use crate::task_input::{FromPorts, FromTwo, Upstream, fuse};
 
 /// Returns the key hash of a single-record batch, or `None` if the input is not keyed.
 pub(super) type Route<B> = Arc<dyn Fn(&B) -> OperatorResult<Option<u64>>>;
@@ -58,7 +58,7 @@ where
     P::Begin: Begin<Batch = B>,
     Fused<P::Running<Emit<P::Out>>>: Operator<B, Records<P::Out>>,
 {
-    if let Some(reason) = stream.topology.take_refusal() {
+    if let Some(reason) = stream.topology.take_error() {
         return Err(Error::InvalidJob(reason));
     }
     if stream.pipeline.begin().parents() != inputs {

@@ -27,7 +27,7 @@ pub use self::output::HarnessOutput;
 use self::output::Recorder;
 pub use self::snapshot::HarnessSnapshot;
 use crate::error::Error;
-use crate::side::OutputTag;
+use crate::side_output::OutputTag;
 use crate::{Data, chain::Feed};
 
 /// A test harness for one subtask of an operator chain. It combines Flink's

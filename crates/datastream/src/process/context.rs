@@ -12,7 +12,7 @@ use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, Timestamp};
 
 use super::config::{Config, LiveConfig};
 use crate::Data;
-use crate::side::{OutputTag, Sides};
+use crate::side_output::{OutputTag, Sides};
 
 /// Information about the subtask in which a function runs.
 #[derive(Debug, Clone)]

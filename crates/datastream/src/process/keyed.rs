@@ -17,7 +17,7 @@ use crate::chain::{Logic, Push, Stage};
 use crate::collector::Collector;
 use crate::error::{Result, operator_error};
 use crate::key::CurrentKey;
-use crate::state::{FOUND_AT_ONCE, Found, StateBackend, TimeDomain};
+use crate::state::{KeySlot, LOOKUP_BATCH_KEYS, StateBackend, TimeDomain};
 
 /// Processes a keyed stream one record at a time, with keyed state and timers. `open` declares the states,
 /// and the other methods receive their handles.
@@ -86,7 +86,7 @@ pub(crate) struct RunningKeyed<K, State> {
     pub(crate) backend: StateBackend<K>,
     pub(crate) state: State,
     /// The keys of the records at hand.
-    found: Vec<Found>,
+    found: Vec<KeySlot>,
 }
 
 impl<I: 'static, S, F> Stage<I> for KeyedProcess<F, S>
@@ -184,7 +184,7 @@ where
         let Some(RunningKeyed { backend, state, found }) = &mut self.running else { return Ok(()) };
         let mut values = values.collect::<Vec<I>>().into_iter();
         backend.prepare(values.as_slice(), &self.selector)?;
-        for timestamps in timestamps.chunks(FOUND_AT_ONCE) {
+        for timestamps in timestamps.chunks(LOOKUP_BATCH_KEYS) {
             backend.find_all(
                 &values.as_slice()[..timestamps.len().min(values.len())],
                 &self.selector,

@@ -13,12 +13,12 @@ use streamkeeper_dataflow::state::{RestoredState, SnapshotFn, StateKind};
 use streamkeeper_dataflow::time::{Clock, Timestamp};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, codec, notice};
 
-use super::cold::{Cold, Hot, KEYS_AT_ONCE, decode_key, entry_of};
-use super::held::{FIRST_STATE, Held, Named};
 use super::layout::Layout;
 use super::migration::{self, Selection};
+use super::resident::{FIRST_STATE, NamedState, ResidentState};
 use super::schema::Schema;
-use super::slots::{Found, Keys};
+use super::slots::{KeySlot, Keys};
+use super::spill::{MAX_LOAD_KEYS, Spillable, Spiller, decode_key, entry_of};
 use super::table::{Restore, Table};
 use super::timers::{TIMER, TimeDomain, Timers};
 use super::ttl::{Lifetimes, StateDescriptor};
@@ -27,22 +27,22 @@ use crate::key::{CurrentKey, Key};
 
 /// The number of keys looked up together. Their data is still in the CPU cache when their records are
 /// processed.
-pub(crate) const FOUND_AT_ONCE: usize = 256;
+pub(crate) const LOOKUP_BATCH_KEYS: usize = 256;
 
 /// Up to this many keys, values fit in the CPU cache and need no prefetching.
-const CACHED_KEYS: usize = 1 << 14;
+const PREFETCH_THRESHOLD_KEYS: usize = 1 << 14;
 
 /// The keyed state of one operator in one subtask. Functions access it through handles such as
 /// [`ValueState`](super::ValueState).
 pub struct StateBackend<K> {
-    held: Held<K>,
-    cold: Cold,
+    resident: ResidentState<K>,
+    spiller: Spiller,
     restored: RestoredState,
     clock: Arc<dyn Clock>,
     /// Where a state has a time to live.
     cleanup: Option<Cleanup>,
     /// The key of the last [`StateBackend::set_current_key`], until it is released.
-    current: Option<Found>,
+    current: Option<KeySlot>,
 }
 
 /// The cursor of the incremental TTL cleanup.
@@ -59,8 +59,8 @@ impl<K: Key + Sync> StateBackend<K> {
     pub fn new(context: &OperatorContext) -> Self {
         let (keys, timers) = (Keys::new(context), Timers::new(context.max_parallelism));
         Self {
-            held: Held { keys, states: Vec::new(), timers },
-            cold: Cold::new(context),
+            resident: ResidentState { keys, states: Vec::new(), timers },
+            spiller: Spiller::new(context),
             restored: context.restored.clone(),
             clock: context.clock.clone(),
             cleanup: None,
@@ -71,11 +71,11 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Hands the backend over to a rescaled subtask, and drops the keys that `context` does not keep. The
     /// states must be registered again.
     pub fn reassign(mut self, context: &OperatorContext) -> Self {
-        if let Some(kept) = context.keeps_of(&self.held.keys.key_groups) {
-            self.held.retain(&|hash| kept.keeps(hash));
+        if let Some(kept) = context.keeps_of(&self.resident.keys.key_groups) {
+            self.resident.retain(&|hash| kept.keeps(hash));
         }
-        self.held.keys.key_groups = context.key_groups.clone();
-        self.held.states.iter_mut().for_each(|state| state.is_declared = false);
+        self.resident.keys.key_groups = context.key_groups.clone();
+        self.resident.states.iter_mut().for_each(|state| state.is_declared = false);
         let (restored, clock) = (context.restored.clone(), context.clock.clone());
         Self { restored, clock, cleanup: None, current: None, ..self }
     }
@@ -83,31 +83,31 @@ impl<K: Key + Sync> StateBackend<K> {
     /// Like [`Self::reassign`], and also drops spilled keys. Only this crate can register states and timers,
     /// so only its own backends spill.
     pub(crate) fn reassign_with_spilled(mut self, context: &OperatorContext) -> OperatorResult<Self> {
-        if let Some(kept) = context.keeps_of(&self.held.keys.key_groups) {
-            self.cold.disk.retain(kept.groups())?;
+        if let Some(kept) = context.keeps_of(&self.resident.keys.key_groups) {
+            self.spiller.disk.retain(kept.groups())?;
         }
         Ok(self.reassign(context))
     }
 
     /// Returns the key groups that the subtask owns.
     pub fn key_groups(&self) -> Range<u16> {
-        self.held.keys.key_groups.clone()
+        self.resident.keys.key_groups.clone()
     }
 
     /// Returns the key group of a key with this [hash](crate::KeyHash::key_hash).
     #[inline]
     pub fn key_group(&self, hash: u64) -> u16 {
-        key_group(hash, self.held.keys.max_parallelism)
+        key_group(hash, self.resident.keys.max_parallelism)
     }
 
     /// Returns the number of keys in memory.
     pub fn num_keys(&self) -> usize {
-        self.held.keys.len()
+        self.resident.keys.len()
     }
 
     /// Returns the keys in memory with their key groups, ordered by key group.
     pub fn keys(&self) -> Vec<(u16, K)> {
-        let keys = self.held.keys.iter().map(|(key, _)| (self.key_group(key.key_hash()), key.clone()));
+        let keys = self.resident.keys.iter().map(|(key, _)| (self.key_group(key.key_hash()), key.clone()));
         let mut keys: Vec<_> = keys.collect();
         keys.sort_by_key(|(key_group, _)| *key_group);
         keys
@@ -122,19 +122,19 @@ impl<K: Key + Sync> StateBackend<K> {
         K: Borrow<Q>,
         Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
     {
-        self.held.keys.check_owned(key_group)?;
+        self.resident.keys.check_owned(key_group)?;
         self.clean_up(1);
         // The lookup may move keys, even if it fails.
         self.current = None;
-        let found = self.held.keys.find_and_retain(key)?;
+        let found = self.resident.keys.find_and_retain(key)?;
         self.current = Some(found);
-        self.held.keys.enter(found)
+        self.resident.keys.enter(found)
     }
 
     /// Ends the processing of the current key, and removes the key if no state has a value for it.
     pub fn release(&mut self) {
         if let Some(found) = self.current.take() {
-            self.held.keys.release(found.bucket);
+            self.resident.keys.release(found.bucket);
         }
     }
 
@@ -145,8 +145,8 @@ impl<K: Key + Sync> StateBackend<K> {
         descriptor: impl Into<StateDescriptor>,
     ) -> OperatorResult<Rc<Table<V, L>>> {
         let StateDescriptor { name, ttl, migrations } = descriptor.into();
-        let known = self.held.states.iter().position(|state| state.name == name);
-        if name.starts_with('$') || known.is_some_and(|at| self.held.states[at].is_declared) {
+        let known = self.resident.states.iter().position(|state| state.name == name);
+        if name.starts_with('$') || known.is_some_and(|at| self.resident.states[at].is_declared) {
             return Err(OperatorError::fatal(format!(
                 "state `{name}`: a state name must be unique within its operator, and must not start with $"
             )));
@@ -164,11 +164,15 @@ impl<K: Key + Sync> StateBackend<K> {
         let lives = if ttl.is_some() { " with time to live" } else { "" };
         let by_key = Layout::default().words(&format!("{kind}{lives} by ")).of::<K>().words(": ");
         let layout = by_key.clone().of::<V>();
-        let table = Rc::new(Table::<V, L>::new(self.held.keys.slots.clone(), ttl));
-        let state =
-            Named { name: name.clone(), layout: layout.clone(), table: table.clone(), is_declared: true };
-        match known.map(|at| &mut self.held.states[at]) {
-            None => self.held.states.push(state),
+        let table = Rc::new(Table::<V, L>::new(self.resident.keys.slots.clone(), ttl));
+        let state = NamedState {
+            name: name.clone(),
+            layout: layout.clone(),
+            table: table.clone(),
+            is_declared: true,
+        };
+        match known.map(|at| &mut self.resident.states[at]) {
+            None => self.resident.states.push(state),
             Some(before) => {
                 let (written, now) = (before.layout.text(), layout.text());
                 let same = before.table.as_any().downcast_ref::<Table<V, L>>().filter(|_| written == now);
@@ -197,8 +201,8 @@ impl<K: Key + Sync> StateBackend<K> {
         let how = Restore { name: &name, reading: &reading, migration };
         let mut restore = || -> OperatorResult<()> {
             for frame in restored.keyed(&name, reading.written())? {
-                self.take_in(table.entries(&frame?.1, &how)?, |held, key, entry| {
-                    held.keys.put(&key, |slot| table.restore(slot, entry))
+                self.take_in(table.entries(&frame?.1, &how)?, |resident, key, entry| {
+                    resident.keys.put(&key, |slot| table.restore(slot, entry))
                 })?;
             }
             Ok(())
@@ -220,13 +224,13 @@ impl<K: Key + Sync> StateBackend<K> {
     fn take_in<X>(
         &mut self,
         entries: Vec<(K, X)>,
-        mut add: impl FnMut(&mut Held<K>, K, X) -> OperatorResult<()>,
+        mut add: impl FnMut(&mut ResidentState<K>, K, X) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         let mut entries = entries.into_iter();
         while entries.len() > 0 {
-            let count = entries.len().min(self.cold.keys_at_once());
+            let count = entries.len().min(self.spiller.max_load_keys());
             self.fetch(entries.as_slice()[..count].iter().map(|(key, _)| key))?;
-            entries.by_ref().take(count).try_for_each(|(key, entry)| add(&mut self.held, key, entry))?;
+            entries.by_ref().take(count).try_for_each(|(key, entry)| add(&mut self.resident, key, entry))?;
         }
         Ok(())
     }
@@ -238,7 +242,7 @@ impl<K: Key + Sync> StateBackend<K> {
     /// that.
     pub fn opened(&mut self) -> OperatorResult<()> {
         self.restored = RestoredState::default();
-        if let Some(Named { name, .. }) = self.held.states.iter().find(|state| !state.is_declared) {
+        if let Some(NamedState { name, .. }) = self.resident.states.iter().find(|state| !state.is_declared) {
             return Err(OperatorError::recoverable(format!(
                 "state `{name}` was declared before rescaling, but not afterwards; `open` must declare the same states in every subtask"
             )));
@@ -260,12 +264,12 @@ impl<K: Key + Sync> StateBackend<K> {
                 Ok((key, time))
             });
             loop {
-                let some = timers.by_ref().take(KEYS_AT_ONCE).collect::<OperatorResult<Vec<_>>>()?;
+                let some = timers.by_ref().take(MAX_LOAD_KEYS).collect::<OperatorResult<Vec<_>>>()?;
                 if some.is_empty() {
                     break;
                 }
-                self.take_in(some, |held, key, time| {
-                    held.timers.register(domain, time, key);
+                self.take_in(some, |resident, key, time| {
+                    resident.timers.register(domain, time, key);
                     Ok(())
                 })?;
             }
@@ -280,11 +284,11 @@ impl<K: Key + Sync> StateBackend<K> {
         selector: &impl CurrentKey<T, Key = K>,
     ) -> OperatorResult<()> {
         if self.cleanup.is_some() {
-            self.cold.disk.expire(self.clock.now_ms());
+            self.spiller.disk.expire(self.clock.now_ms());
         }
-        self.cold.prepare(&mut self.held, records.len(), |held, wanted| {
+        self.spiller.prepare(&mut self.resident, records.len(), |resident, wanted| {
             for record in records {
-                let (hash, is_in_memory) = selector.locate(record, &held.keys);
+                let (hash, is_in_memory) = selector.locate(record, &resident.keys);
                 wanted.push(hash, is_in_memory);
             }
         })
@@ -292,8 +296,8 @@ impl<K: Key + Sync> StateBackend<K> {
 
     /// The same for keys by themselves.
     pub(crate) fn fetch<'a>(&mut self, keys: impl ExactSizeIterator<Item = &'a K>) -> OperatorResult<()> {
-        self.cold.prepare(&mut self.held, keys.len(), |held, wanted| {
-            keys.for_each(|key| wanted.push(key.key_hash(), held.keys.contains(key)));
+        self.spiller.prepare(&mut self.resident, keys.len(), |resident, wanted| {
+            keys.for_each(|key| wanted.push(key.key_hash(), resident.keys.contains(key)));
         })
     }
 
@@ -303,52 +307,55 @@ impl<K: Key + Sync> StateBackend<K> {
         &mut self,
         records: &[T],
         selector: &impl CurrentKey<T, Key = K>,
-        found: &mut Vec<Found>,
+        found: &mut Vec<KeySlot>,
     ) -> OperatorResult<()> {
         self.clean_up(records.len());
-        let Held { keys, states, .. } = &mut self.held;
+        let ResidentState { keys, states, .. } = &mut self.resident;
         found.clear();
         keys.begin(records.len());
         for record in records {
             found.push(selector.find(record, keys)?);
         }
-        if keys.len() > CACHED_KEYS {
+        if keys.len() > PREFETCH_THRESHOLD_KEYS {
             states.iter().for_each(|state| state.table.warm(found));
         }
         Ok(())
     }
 
     /// The same for one key, which is not on disk.
-    pub(crate) fn find(&mut self, key: &K) -> OperatorResult<Found> {
+    pub(crate) fn find(&mut self, key: &K) -> OperatorResult<KeySlot> {
         self.clean_up(1);
-        self.held.keys.begin(1);
-        self.held.keys.find(key)
+        self.resident.keys.begin(1);
+        self.resident.keys.find(key)
     }
 
     /// Makes a key the current one: states give its values from now on. Returns it as it is kept, and the timers.
     #[inline]
-    pub(crate) fn enter(&mut self, found: Found) -> OperatorResult<(&K, &mut Timers<K>)> {
+    pub(crate) fn enter(&mut self, found: KeySlot) -> OperatorResult<(&K, &mut Timers<K>)> {
         self.take_time();
-        Ok((self.held.keys.enter(found)?, &mut self.held.timers))
+        Ok((self.resident.keys.enter(found)?, &mut self.resident.timers))
     }
 
     /// The function has run for the keys that were found: forgets those for which no state has a value.
     #[inline]
-    pub(crate) fn release_all(&mut self, found: &[Found]) {
-        self.held.keys.end(found);
+    pub(crate) fn release_all(&mut self, found: &[KeySlot]) {
+        self.resident.keys.end(found);
     }
 
     #[inline]
     fn take_time(&self) {
         if self.cleanup.is_some() {
-            self.held.keys.slots.now.set(self.clock.now_ms());
+            self.resident.keys.slots.now.set(self.clock.now_ms());
         }
     }
 
     /// Looks at the next few keys for what has expired, for each of so many records.
     fn clean_up(&mut self, records: usize) {
         self.take_time();
-        let (Some(cleanup), Held { keys, states, .. }) = (&mut self.cleanup, &mut self.held) else { return };
+        let (Some(cleanup), ResidentState { keys, states, .. }) = (&mut self.cleanup, &mut self.resident)
+        else {
+            return;
+        };
         let mut left = cleanup.keys.saturating_mul(records);
         // The buckets are about twice as many as the keys once were.
         for _ in 0..left.saturating_mul(16).min(keys.buckets()) {
@@ -365,7 +372,7 @@ impl<K: Key + Sync> StateBackend<K> {
 
     /// No timer of a clock is due before this.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.held.timers.next(domain).into_iter().chain(self.cold.disk.next_due(domain)).min()
+        self.resident.timers.next(domain).into_iter().chain(self.spiller.disk.next_due(domain)).min()
     }
 
     /// Takes the earliest timer of a clock that is due at `now`. Its key is in memory then.
@@ -374,8 +381,8 @@ impl<K: Key + Sync> StateBackend<K> {
         domain: TimeDomain,
         now: Timestamp,
     ) -> OperatorResult<Option<(Timestamp, K)>> {
-        self.cold.wake(&mut self.held, domain, now, |held| held.timers.next(domain))?;
-        Ok(self.held.timers.pop_due(domain, now))
+        self.spiller.wake(&mut self.resident, domain, now, |resident| resident.timers.next(domain))?;
+        Ok(self.resident.timers.pop_due(domain, now))
     }
 
     /// Makes each key that has state the current one, once, and tells `visit` of it.
@@ -392,8 +399,8 @@ impl<K: Key + Sync> StateBackend<K> {
                 Ok::<_, OperatorError>(())
             })
         };
-        let (on_disk, at_once) = (self.cold.disk.rows(), self.cold.keys_at_once());
-        let in_memory: Vec<K> = self.held.keys.iter().map(|(key, _)| key.clone()).collect();
+        let (on_disk, at_once) = (self.spiller.disk.rows(), self.spiller.max_load_keys());
+        let in_memory: Vec<K> = self.resident.keys.iter().map(|(key, _)| key.clone()).collect();
         in_memory.chunks(at_once).try_for_each(|keys| visit(self, keys))?;
         drop(in_memory);
         // Those from `of_place` on are of the place of the last row.
@@ -420,14 +427,15 @@ impl<K: Key + Sync> StateBackend<K> {
     /// this one receives no records.
     pub(crate) fn spill_and_snapshot(&mut self) -> OperatorResult<SnapshotFn> {
         self.take_time();
-        self.cold.make_room(&mut self.held, 0)?;
+        self.spiller.reserve(&mut self.resident, 0)?;
         Ok(self.snapshot())
     }
 
     /// Captures all states and timers for a checkpoint.
     pub fn snapshot(&self) -> SnapshotFn {
         self.take_time();
-        let (in_memory, on_disk) = (self.held.snapshot(), self.cold.disk.capture(self.held.saved()));
+        let (in_memory, on_disk) =
+            (self.resident.snapshot(), self.spiller.disk.capture(self.resident.saved()));
         Box::new(move |writer| {
             in_memory(writer)?;
             on_disk(writer)

@@ -16,7 +16,7 @@ use crate::key::KeyHash;
 const FRAME_BYTES: usize = 256 << 10;
 
 /// Buffered frames are flushed at this total size.
-const HELD_BYTES: usize = 4 << 20;
+const FLUSH_BYTES: usize = 4 << 20;
 
 /// Builds frames from entries that arrive ordered by key group.
 pub(crate) struct Frames {
@@ -92,7 +92,7 @@ impl Frames {
         self.bytes.clear();
         self.held += frame.len() + size_of::<streamkeeper_dataflow::state::Frame>();
         writer.keyed_rows(&self.name, &self.fingerprint, self.key_group, entries, frame);
-        if self.held >= HELD_BYTES {
+        if self.held >= FLUSH_BYTES {
             self.held = 0;
             writer.complete(&self.name)?;
         }

@@ -84,7 +84,7 @@ impl Layout {
         restored: &RestoredState,
         (name, kind): (&str, StateKind),
         whole: impl FnOnce([Schema; N]) -> Schema,
-    ) -> OperatorResult<Reading> {
+    ) -> OperatorResult<StateDecoder> {
         let written =
             restored.written_as(name, kind).filter(|written| *written != self.text || self.is_partial);
         let Some(written) = written else { return Ok(self.as_it_is()) };
@@ -99,7 +99,7 @@ impl Layout {
         // What cannot be read is refused under the state's own text.
         Ok(schemas.map_or_else(
             || self.as_it_is(),
-            |schemas| Reading {
+            |schemas| StateDecoder {
                 written: written.to_owned(),
                 schema: Some(whole(schemas)),
                 ..self.as_it_is()
@@ -108,8 +108,8 @@ impl Layout {
     }
 
     /// For what was written under this very text.
-    pub(crate) fn as_it_is(&self) -> Reading {
-        Reading {
+    pub(crate) fn as_it_is(&self) -> StateDecoder {
+        StateDecoder {
             written: self.text.clone(),
             now: self.text.clone(),
             schema: None,
@@ -156,7 +156,7 @@ fn types(restored: &RestoredState) -> OperatorResult<Vec<(String, Schema)>> {
 
 /// Decodes the stored entries of a state, through their schema if the types have changed.
 #[derive(Debug, Clone)]
-pub(crate) struct Reading {
+pub(crate) struct StateDecoder {
     written: String,
     now: String,
     /// `None`: its types are what they were.
@@ -165,7 +165,7 @@ pub(crate) struct Reading {
     dropped: RefCell<DroppedFields>,
 }
 
-impl Reading {
+impl StateDecoder {
     /// The text under which the checkpoint has it.
     pub(crate) fn written(&self) -> &str {
         &self.written

@@ -9,23 +9,23 @@
 //! local disk with their values and timers, in the checkpoint encoding, and are reloaded on demand.
 
 mod backend;
-pub(crate) mod cold;
 mod fingerprint;
 mod frames;
 mod handles;
-mod held;
 mod layout;
 mod migration;
 mod operator;
+mod resident;
 mod schema;
 mod slots;
+pub(crate) mod spill;
 mod table;
 mod timers;
 mod ttl;
 mod unclaimed;
 mod values;
 
-pub(crate) use backend::FOUND_AT_ONCE;
+pub(crate) use backend::LOOKUP_BATCH_KEYS;
 pub use backend::StateBackend;
 pub use fingerprint::fingerprint;
 pub(crate) use frames::{Frames, encode_item, encode_list};
@@ -33,7 +33,7 @@ pub use handles::{AggregatingState, ListState, MapState, ReducingState, ValueSta
 pub(crate) use layout::Layout;
 pub use operator::{OperatorStateReader, OperatorStateWriter};
 pub(crate) use schema::Schema;
-pub(crate) use slots::{Found, Keys};
+pub(crate) use slots::{KeySlot, Keys};
 pub use timers::TimeDomain;
 pub(crate) use timers::Timers;
 pub use ttl::{StateDescriptor, StateTtlConfig, StateVisibility, UpdateType};

@@ -14,7 +14,7 @@ use crate::state::layout::Layout;
 
 /// How the items of a list are redistributed on a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Dealt {
+enum Redistribution {
     Evenly,
     ToAll,
 }
@@ -59,7 +59,7 @@ impl<'a> OperatorStateReader<'a> {
 struct List {
     name: String,
     layout: Layout,
-    dealt: Dealt,
+    dealt: Redistribution,
     items: Vec<Vec<u8>>,
 }
 
@@ -74,7 +74,7 @@ impl OperatorStateWriter {
     /// # Errors
     /// Fails if an item cannot be serialized, or the name is already in use or starts with `$`.
     pub fn list_state<V: Data>(&mut self, name: &str, items: impl IntoIterator<Item = V>) -> Result {
-        self.write(name, Dealt::Evenly, items)
+        self.write(name, Redistribution::Evenly, items)
     }
 
     /// Writes a union list state. On a restore, every subtask gets the items of all subtasks.
@@ -82,10 +82,15 @@ impl OperatorStateWriter {
     /// # Errors
     /// Fails if an item cannot be serialized, or the name is already in use or starts with `$`.
     pub fn union_list_state<V: Data>(&mut self, name: &str, items: impl IntoIterator<Item = V>) -> Result {
-        self.write(name, Dealt::ToAll, items)
+        self.write(name, Redistribution::ToAll, items)
     }
 
-    fn write<V: Data>(&mut self, name: &str, dealt: Dealt, items: impl IntoIterator<Item = V>) -> Result {
+    fn write<V: Data>(
+        &mut self,
+        name: &str,
+        dealt: Redistribution,
+        items: impl IntoIterator<Item = V>,
+    ) -> Result {
         if name.starts_with('$') || self.0.iter().any(|list| list.name == name) {
             return Err(format!(
                 "operator state `{name}`: a state name must be unique within its operator, and must not start with $"
@@ -107,12 +112,14 @@ impl OperatorStateWriter {
         Some(Box::new(move |writer| -> OperatorResult<()> {
             for List { name, layout, dealt, items } in self.0 {
                 layout.write_types(writer)?;
-                writer
-                    .declare(&name, if dealt == Dealt::Evenly { StateKind::List } else { StateKind::Union });
+                writer.declare(
+                    &name,
+                    if dealt == Redistribution::Evenly { StateKind::List } else { StateKind::Union },
+                );
                 for item in items {
                     match dealt {
-                        Dealt::Evenly => writer.list(&name, layout.text(), item),
-                        Dealt::ToAll => writer.union(&name, layout.text(), item),
+                        Redistribution::Evenly => writer.list(&name, layout.text(), item),
+                        Redistribution::ToAll => writer.union(&name, layout.text(), item),
                     }
                 }
             }

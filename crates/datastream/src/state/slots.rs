@@ -57,7 +57,7 @@ impl Slots {
 
 /// The hash bucket and the state slot of a key.
 #[derive(Debug, Clone, Copy)]
-pub struct Found {
+pub struct KeySlot {
     pub(super) bucket: usize,
     pub(super) slot: u32,
 }
@@ -136,20 +136,20 @@ impl<K: Key> Keys<K> {
     /// # Errors
     /// When this subtask does not own its key group.
     #[inline]
-    pub(crate) fn find<Q>(&mut self, key: &Q) -> OperatorResult<Found>
+    pub(crate) fn find<Q>(&mut self, key: &Q) -> OperatorResult<KeySlot>
     where
         K: Borrow<Q>,
         Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
     {
         let hash = self.hasher.hash_one(key);
         match self.index.find_entry(hash, |(kept, _)| kept.borrow() == key) {
-            Ok(entry) => Ok(Found { bucket: entry.bucket_index(), slot: entry.get().1 }),
+            Ok(entry) => Ok(KeySlot { bucket: entry.bucket_index(), slot: entry.get().1 }),
             Err(_) => self.add(hash, key.to_owned()),
         }
     }
 
     /// Looks up a single key. A new key stays until it is [released](Self::release).
-    pub(super) fn find_and_retain<Q>(&mut self, key: &Q) -> OperatorResult<Found>
+    pub(super) fn find_and_retain<Q>(&mut self, key: &Q) -> OperatorResult<KeySlot>
     where
         K: Borrow<Q>,
         Q: ?Sized + Eq + Hash + ToOwned<Owned = K>,
@@ -170,7 +170,7 @@ impl<K: Key> Keys<K> {
         )))
     }
 
-    fn add(&mut self, hash: u64, key: K) -> OperatorResult<Found> {
+    fn add(&mut self, hash: u64, key: K) -> OperatorResult<KeySlot> {
         self.check_owned(key_group(key.key_hash(), self.max_parallelism))?;
         let slot = self.free.pop().unwrap_or_else(|| {
             let mut values = self.slots.values.borrow_mut();
@@ -181,7 +181,7 @@ impl<K: Key> Keys<K> {
         let bucket =
             self.index.insert_unique(hash, (key, slot), |(key, _)| hasher.hash_one(key)).bucket_index();
         self.added.push(bucket);
-        Ok(Found { bucket, slot })
+        Ok(KeySlot { bucket, slot })
     }
 
     /// Lets `put` give a key values at its slot.
@@ -195,7 +195,7 @@ impl<K: Key> Keys<K> {
 
     /// Makes a key the current one: states give its values from now on.
     #[inline]
-    pub(super) fn enter(&self, found: Found) -> OperatorResult<&K> {
+    pub(super) fn enter(&self, found: KeySlot) -> OperatorResult<&K> {
         self.slots.current.set(found.slot as usize);
         let kept = self.index.get_bucket(found.bucket).map(|(key, _)| key);
         kept.ok_or_else(|| {
@@ -205,7 +205,7 @@ impl<K: Key> Keys<K> {
 
     /// Forgets those of the keys that were found for which no state has a value.
     #[inline]
-    pub(super) fn end(&mut self, found: &[Found]) {
+    pub(super) fn end(&mut self, found: &[KeySlot]) {
         if self.slots.is_any_empty.take() {
             found.iter().for_each(|found| self.release(found.bucket));
         }

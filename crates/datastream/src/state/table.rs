@@ -15,11 +15,11 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use crate::Data;
 use crate::key::Key;
-use crate::state::cold::{Leaving, Unexpired, decode, heap_bytes};
 use crate::state::frames::Frames;
-use crate::state::layout::Reading;
+use crate::state::layout::StateDecoder;
 use crate::state::migration::Migration;
-use crate::state::slots::{Found, Keys, Slots};
+use crate::state::slots::{KeySlot, Keys, Slots};
+use crate::state::spill::{ExpiryFilter, SpillBatch, decode, heap_bytes};
 use crate::state::ttl::{Expiry, Lifetimes, StateTtlConfig, StateVisibility, UpdateType, Whole};
 
 /// A column of values, shared by its handle and the backend.
@@ -31,7 +31,7 @@ pub(crate) struct Table<V, L: Lifetimes<V> = Whole> {
 }
 
 /// The stamps of a value being updated, the current time and the TTL configuration, or `None` without a TTL.
-pub(crate) type Stamping<'a, S> = Option<(&'a mut S, Expiry, StateTtlConfig)>;
+pub(crate) type TtlUpdate<'a, S> = Option<(&'a mut S, Expiry, StateTtlConfig)>;
 
 impl<V, L: Lifetimes<V>> Table<V, L> {
     pub(crate) fn new(slots: Rc<Slots>, ttl: Option<StateTtlConfig>) -> Self {
@@ -89,7 +89,7 @@ impl<V, L: Lifetimes<V>> Table<V, L> {
     }
 
     /// Changes the value of the current key, whatever its age, with its stamps.
-    pub(crate) fn change<R>(&self, change: impl FnOnce(&mut V, Stamping<'_, L::Stamps>) -> R) -> Option<R> {
+    pub(crate) fn change<R>(&self, change: impl FnOnce(&mut V, TtlUpdate<'_, L::Stamps>) -> R) -> Option<R> {
         let slot = self.slots.current();
         let mut values = self.values.borrow_mut();
         let value = values.get_mut(slot)?.as_mut()?;
@@ -193,7 +193,7 @@ pub(crate) type WriteTable<K> =
 /// The settings for restoring one state from a checkpoint.
 pub(crate) struct Restore<'a> {
     pub(crate) name: &'a str,
-    pub(crate) reading: &'a Reading,
+    pub(crate) reading: &'a StateDecoder,
     /// They are of another type, and this makes them what they are now.
     pub(crate) migration: Option<&'a Migration>,
 }
@@ -245,7 +245,7 @@ pub(crate) trait AnyTable<K> {
     fn renumber(&self, slots: &Renumbering);
 
     /// Has the processor fetch the values of these keys, all at once.
-    fn warm(&self, keys: &[Found]);
+    fn warm(&self, keys: &[KeySlot]);
 
     /// Captures the values.
     fn capture(&self) -> WriteTable<K>;
@@ -272,14 +272,14 @@ pub(crate) trait AnyTable<K> {
         slot: usize,
         under: (u64, usize),
         codec: &Codec,
-        leaving: &mut Leaving,
+        leaving: &mut SpillBatch,
     ) -> OperatorResult<()>;
 
     /// Reloads a spilled entry.
     fn read(&self, keys: &mut Keys<K>, entry: &[u8]) -> OperatorResult<()>;
 
     /// What removes from an entry what has expired by now, where there is a time to live.
-    fn unexpired(&self) -> Option<Unexpired>;
+    fn unexpired(&self) -> Option<ExpiryFilter>;
 }
 
 impl<K: Key, V: Data, L: Lifetimes<V>> AnyTable<K> for Table<V, L> {
@@ -292,9 +292,10 @@ impl<K: Key, V: Data, L: Lifetimes<V>> AnyTable<K> for Table<V, L> {
         slots.apply(&mut self.stamps.borrow_mut());
     }
 
-    fn warm(&self, keys: &[Found]) {
+    fn warm(&self, keys: &[KeySlot]) {
         let values = self.values.borrow();
-        let has_value = |key: &Found| usize::from(values.get(key.slot as usize).is_some_and(Option::is_some));
+        let has_value =
+            |key: &KeySlot| usize::from(values.get(key.slot as usize).is_some_and(Option::is_some));
         std::hint::black_box(keys.iter().map(has_value).sum::<usize>());
     }
 
@@ -350,7 +351,7 @@ impl<K: Key, V: Data, L: Lifetimes<V>> AnyTable<K> for Table<V, L> {
         slot: usize,
         (place, state): (u64, usize),
         codec: &Codec,
-        leaving: &mut Leaving,
+        leaving: &mut SpillBatch,
     ) -> OperatorResult<()> {
         let values = self.values.borrow();
         let Some(Some(value)) = values.get(slot) else { return Ok(()) };
@@ -372,7 +373,7 @@ impl<K: Key, V: Data, L: Lifetimes<V>> AnyTable<K> for Table<V, L> {
         keys.put(&key, |slot| self.restore(slot, restored))
     }
 
-    fn unexpired(&self) -> Option<Unexpired> {
+    fn unexpired(&self) -> Option<ExpiryFilter> {
         let (expiry, codec) = (Expiry::new(self.ttl.as_ref()?, self.slots.now()), AnyTable::<K>::codec(self));
         Some(Box::new(move |entry| {
             let (mut entry, mut bytes) = (decode::<(K, V, L::Stamps)>(entry)?, Vec::new());

@@ -10,8 +10,8 @@ use streamkeeper_dataflow::key_group::key_group;
 use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::cold::heap_bytes;
 use super::frames::Frames;
+use super::spill::heap_bytes;
 use crate::key::Key;
 
 /// The time domain of a timer.

@@ -13,8 +13,10 @@ use streamkeeper_dataflow::spill::memory::table_bytes;
 use streamkeeper_dataflow::state::{SnapshotFn, StateKind};
 use streamkeeper_dataflow::time::Timestamp;
 
-use super::cold::{Choice, Cold, Hot, KEYS_AT_ONCE, Leaving, Measured, Sample, decode, heap_bytes};
 use super::frames::{Frames, by_key_group};
+use super::spill::{
+    EvictionPlan, MAX_LOAD_KEYS, MemoryUsage, Sample, SpillBatch, Spillable, Spiller, decode, heap_bytes,
+};
 use super::{Layout, Schema};
 use crate::Data;
 use crate::key::{Key, KeyHash, KeySelector};
@@ -24,8 +26,8 @@ const VALUE: &str = "value";
 
 /// Values by key, for the key groups that one subtask owns.
 pub(crate) struct Values<K, V> {
-    held: InMemory<K, V>,
-    cold: Cold,
+    resident: InMemory<K, V>,
+    spiller: Spiller,
     key_groups: Range<u16>,
     max_parallelism: u16,
 }
@@ -39,14 +41,14 @@ impl<K: Key, V: Data> Values<K, V> {
     /// Begins with what is kept of the values that there were `before`, and those of the checkpoint.
     pub(crate) fn open(before: Option<Self>, context: &OperatorContext) -> OperatorResult<Self> {
         let mut values = before.unwrap_or_else(|| Self {
-            held: InMemory { entries: HashTable::new(), hasher: RandomState::default() },
-            cold: Cold::new(context),
+            resident: InMemory { entries: HashTable::new(), hasher: RandomState::default() },
+            spiller: Spiller::new(context),
             key_groups: context.kept.clone(),
             max_parallelism: context.max_parallelism,
         });
         if let Some(kept) = context.keeps_of(&values.key_groups) {
-            values.held.retain(&|hash| kept.keeps(hash));
-            values.cold.disk.retain(kept.groups())?;
+            values.resident.retain(&|hash| kept.keeps(hash));
+            values.spiller.disk.retain(kept.groups())?;
         }
         values.key_groups = context.key_groups.clone();
         let reading =
@@ -54,8 +56,8 @@ impl<K: Key, V: Data> Values<K, V> {
         for frame in context.restored.keyed(VALUE, reading.written())? {
             let mut entries = reading.read_list::<(K, V)>(VALUE, &frame?.1)?.into_iter();
             while entries.len() > 0 {
-                values.cold.make_room(&mut values.held, entries.len().min(KEYS_AT_ONCE))?;
-                entries.by_ref().take(KEYS_AT_ONCE).for_each(|entry| values.held.insert(entry));
+                values.spiller.reserve(&mut values.resident, entries.len().min(MAX_LOAD_KEYS))?;
+                entries.by_ref().take(MAX_LOAD_KEYS).for_each(|entry| values.resident.insert(entry));
             }
         }
         Ok(values)
@@ -72,7 +74,7 @@ impl<K: Key, V: Data> Values<K, V> {
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.cold.prepare(&mut self.held, records.len(), |InMemory { entries, hasher }, wanted| {
+        self.spiller.prepare(&mut self.resident, records.len(), |InMemory { entries, hasher }, wanted| {
             for record in records {
                 selector.with(record, |key| {
                     let found = entries.find(hasher.hash_one(key), |(kept, _)| kept.borrow() == key);
@@ -89,7 +91,7 @@ impl<K: Key, V: Data> Values<K, V> {
         K: Borrow<Q>,
         Q: ?Sized + KeyHash + ToOwned<Owned = K>,
     {
-        let InMemory { entries, hasher } = &mut self.held;
+        let InMemory { entries, hasher } = &mut self.resident;
         let found = entries.entry(
             hasher.hash_one(key),
             |(kept, _)| kept.borrow() == key,
@@ -102,10 +104,10 @@ impl<K: Key, V: Data> Values<K, V> {
     /// Captures all values.
     pub(crate) fn snapshot(&mut self) -> OperatorResult<SnapshotFn> {
         // Others may need the room though no records come here.
-        self.cold.make_room(&mut self.held, 0)?;
+        self.spiller.reserve(&mut self.resident, 0)?;
         let (layout, max_parallelism) = (Self::layout(), self.max_parallelism);
-        let entries: Vec<(K, V)> = self.held.entries.iter().cloned().collect();
-        let on_disk = self.cold.disk.capture(vec![Frames::lists(VALUE, layout.text()).into()]);
+        let entries: Vec<(K, V)> = self.resident.entries.iter().cloned().collect();
+        let on_disk = self.spiller.disk.capture(vec![Frames::lists(VALUE, layout.text()).into()]);
         Ok(Box::new(move |writer| {
             if !writer.takes_keyed() {
                 return Ok(());
@@ -129,7 +131,7 @@ impl<K: Key, V> InMemory<K, V> {
     }
 }
 
-impl<K: Key, V: Data> Measured for InMemory<K, V> {
+impl<K: Key, V: Data> MemoryUsage for InMemory<K, V> {
     fn keys(&self) -> usize {
         self.entries.len()
     }
@@ -143,8 +145,8 @@ impl<K: Key, V: Data> Measured for InMemory<K, V> {
     }
 }
 
-impl<K: Key, V: Data> Hot for InMemory<K, V> {
-    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+impl<K: Key, V: Data> Spillable for InMemory<K, V> {
+    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
         let codec = Codec::of::<(K, V)>();
         self.entries.iter().try_for_each(|entry| match choice.leaves(entry.0.key_hash()) {
             Some(place) => leaving.push(place, (0, Timestamp::MAX), codec, entry),

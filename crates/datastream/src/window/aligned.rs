@@ -16,14 +16,14 @@ use streamkeeper_dataflow::store::Captured;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::assigner::event_time;
-use super::operator::{Around, CONTENTS};
-use super::panes::{Hashed, Pane, Panes, SavedPane};
+use super::operator::{CONTENTS, WindowRuntime};
+use super::panes::{HashedPane, Pane, PaneSnapshot, Panes};
 use super::{Aligned, AlignedAs, TimeWindow, Window, WindowFold};
 use crate::Data;
 use crate::chain::Push;
 use crate::error::operator_error;
 use crate::key::{Key, KeyHash, KeySelector};
-use crate::state::cold::{Hot, KEYS_AT_ONCE, Room, Wanted};
+use crate::state::spill::{BatchKeys, MAX_LOAD_KEYS, MemoryBudget, Spillable};
 use crate::state::{Frames, Layout, Schema, encode_list};
 
 /// The window operator for aligned event-time windows, with one pane per window.
@@ -33,7 +33,7 @@ pub(crate) struct AlignedWindows<K, W, C> {
     lateness: i64,
     panes: Panes<K, C>,
     hasher: RandomState,
-    room: Room,
+    room: MemoryBudget,
     /// The start of the last window of the last record: the next record is probably in the same.
     last_start: Timestamp,
     /// Where the record's key is, in each of its windows.
@@ -41,7 +41,7 @@ pub(crate) struct AlignedWindows<K, W, C> {
 }
 
 impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
-    pub(crate) fn new((aligned, window): AlignedAs<W>, lateness: i64, room: Room) -> Self {
+    pub(crate) fn new((aligned, window): AlignedAs<W>, lateness: i64, room: MemoryBudget) -> Self {
         Self {
             aligned,
             window,
@@ -63,14 +63,18 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     pub(crate) fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
         for pane in &mut self.panes.panes {
             pane.disk.iter_mut().try_for_each(|disk| disk.retain(kept.groups()))?;
-            Hashed(pane, &self.hasher).retain(&|hash| kept.keeps(hash));
+            HashedPane(pane, &self.hasher).retain(&|hash| kept.keeps(hash));
         }
         self.panes.retain(|pane| !pane.entries.is_empty() || pane.has_cold());
         Ok(())
     }
 
     /// Makes room for so many records. `keys` says which keys these have, if that matters.
-    pub(crate) fn make_room(&mut self, records: usize, keys: impl FnOnce(&mut Wanted)) -> OperatorResult<()> {
+    pub(crate) fn reserve(
+        &mut self,
+        records: usize,
+        keys: impl FnOnce(&mut BatchKeys),
+    ) -> OperatorResult<()> {
         let for_disk = self.panes.panes.iter().flat_map(|pane| &pane.disk).map(|disk| disk.bytes()).sum();
         if !self.room.is_tight(&self.panes, for_disk, records)? {
             return Ok(());
@@ -81,7 +85,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             let disks = panes.panes.len();
             for pane in &mut panes.panes {
                 let mut disk = pane.disk.take().unwrap_or_else(|| Box::new(choice.disk()));
-                let has_left = disk.put_away(&mut Hashed(pane, &self.hasher), choice, disks);
+                let has_left = disk.spill(&mut HashedPane(pane, &self.hasher), choice, disks);
                 pane.disk = Some(disk);
                 if !has_left? {
                     return Ok(false);
@@ -102,7 +106,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.make_room(records.len(), |wanted| {
+        self.reserve(records.len(), |wanted| {
             records.iter().for_each(|record| wanted.push(selector.with(record, KeyHash::key_hash), true));
         })?;
         for pane in self.panes.panes.iter_mut().filter(|pane| pane.has_cold()) {
@@ -114,7 +118,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
                 });
             }
             let Some(mut disk) = pane.disk.take() else { continue };
-            let fetched = disk.fetch(&mut Hashed(pane, &self.hasher), wanted.into_missing());
+            let fetched = disk.fetch(&mut HashedPane(pane, &self.hasher), wanted.into_missing());
             pane.disk = Some(disk);
             fetched?;
         }
@@ -128,16 +132,16 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             Schema::tuple([Schema::I64, entries])
         })?;
         for frame in restored.keyed(CONTENTS, reading.written())? {
-            let panes: Vec<SavedPane<K, C>> = reading.read_list(CONTENTS, &frame?.1)?;
+            let panes: Vec<PaneSnapshot<K, C>> = reading.read_list(CONTENTS, &frame?.1)?;
             let all = panes
                 .into_iter()
                 .flat_map(|(start, entries)| entries.into_iter().map(move |entry| (start, entry)));
             let mut all = all.collect::<Vec<_>>().into_iter();
             while all.len() > 0 {
-                self.make_room(all.len().min(KEYS_AT_ONCE), |_| ())?;
-                for (start, entry) in all.by_ref().take(KEYS_AT_ONCE) {
+                self.reserve(all.len().min(MAX_LOAD_KEYS), |_| ())?;
+                for (start, entry) in all.by_ref().take(MAX_LOAD_KEYS) {
                     let at = self.panes.locate(start, 1, self.aligned.slide);
-                    Hashed(&mut self.panes.panes[at], &self.hasher).add(entry);
+                    HashedPane(&mut self.panes.panes[at], &self.hasher).add(entry);
                 }
             }
         }
@@ -174,7 +178,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         timestamp: Timestamp,
         selector: &S,
         fold: &mut F,
-        around: &mut Around<K, W, T, F::Out>,
+        around: &mut WindowRuntime<K, W, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -235,7 +239,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         &mut self,
         before: Timestamp,
         fold: &mut F,
-        around: &mut Around<K, W, T, F::Out>,
+        around: &mut WindowRuntime<K, W, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -269,7 +273,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
         at: usize,
         is_over: bool,
         fold: &mut F,
-        around: &mut Around<K, W, T, F::Out>,
+        around: &mut WindowRuntime<K, W, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -287,24 +291,24 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
             }
             let Some(disk) = unfired.as_mut().filter(|disk| !disk.is_empty()) else { return Ok(()) };
             if is_over {
-                Hashed(&mut self.panes.panes[at], &self.hasher).retain(&|_| false);
+                HashedPane(&mut self.panes.panes[at], &self.hasher).retain(&|_| false);
             } else {
-                self.make_room(0, |_| ())?;
+                self.reserve(0, |_| ())?;
             }
             fired = self.panes.panes[at].entries.len();
-            disk.fetch_first(&mut Hashed(&mut self.panes.panes[at], &self.hasher))?;
+            disk.fetch_first(&mut HashedPane(&mut self.panes.panes[at], &self.hasher))?;
         }
     }
 
     /// Captures all panes.
     pub(crate) fn capture(&self) -> Captured {
         let layout = self.layout();
-        let panes: Vec<SavedPane<K, Option<C>>> = self.panes.panes.iter().map(capture).collect();
+        let panes: Vec<PaneSnapshot<K, Option<C>>> = self.panes.panes.iter().map(capture).collect();
         let disks = self.panes.panes.iter().flat_map(|pane| &pane.disk);
         let on_disk: Vec<_> =
             disks.map(|disk| disk.capture(vec![Frames::lists(CONTENTS, layout.text()).into()])).collect();
         Box::new(move |writer, max_parallelism| {
-            let mut groups: Vec<Vec<SavedPane<K, C>>> = Vec::new();
+            let mut groups: Vec<Vec<PaneSnapshot<K, C>>> = Vec::new();
             groups.resize_with(usize::from(max_parallelism), Vec::new);
             for (start, entries) in panes {
                 for (key, contents) in entries {
@@ -320,7 +324,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
                 }
             }
             layout.write_types(writer)?;
-            let codec = Codec::of::<SavedPane<K, C>>();
+            let codec = Codec::of::<PaneSnapshot<K, C>>();
             for (group, panes) in (0..).zip(groups).filter(|(_, panes)| !panes.is_empty()) {
                 let rows = panes.iter().map(|(_, entries)| entries.len()).sum();
                 writer.keyed_rows(
@@ -336,7 +340,7 @@ impl<K: Key + Sync, W: Window, C: Data> AlignedWindows<K, W, C> {
     }
 }
 
-fn capture<K: Clone, C: Clone>(pane: &Pane<K, C>) -> SavedPane<K, Option<C>> {
+fn capture<K: Clone, C: Clone>(pane: &Pane<K, C>) -> PaneSnapshot<K, Option<C>> {
     (pane.start, pane.entries.clone())
 }
 
@@ -352,7 +356,7 @@ mod tests {
     #[test]
     fn panes_come_back_but_not_for_other_windows() {
         let aligned = |size| (Aligned { size, slide: 10, offset: 0 }, (|window| window) as fn(_) -> _);
-        let room = || Room::new(&OperatorContext::detached("op", 0, 1));
+        let room = || MemoryBudget::new(&OperatorContext::detached("op", 0, 1));
         let mut windows = Sums::new(aligned(10), 0, room());
         for (start, key, sum) in [(10, "a", 1), (-10, "b", 2), (10, "b", 3)] {
             let at = windows.panes.locate(start, 1, 10);

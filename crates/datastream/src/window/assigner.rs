@@ -200,7 +200,7 @@ macro_rules! sliding_windows {
 }
 
 fixed_windows! {
-    /// Windows of event time, one after the other: each record is in one.
+    /// Fixed-size, non-overlapping event-time windows. Each record belongs to exactly one.
     ///
     /// ```
     /// use std::time::Duration;
@@ -213,13 +213,13 @@ fixed_windows! {
 tumbling_windows!(TumblingEventTimeWindows);
 
 fixed_windows! {
-    /// Windows of processing time, one after the other: each record is in one.
+    /// Fixed-size, non-overlapping processing-time windows. Each record belongs to exactly one.
     TumblingProcessingTimeWindows, ProcessingTimeTrigger, false, |_timestamp, context| context.current_processing_time()
 }
 tumbling_windows!(TumblingProcessingTimeWindows);
 
 fixed_windows! {
-    /// Windows of event time that overlap: each record is in `size / slide` of them.
+    /// Fixed-size, overlapping event-time windows. Each record belongs to `size / slide` of them.
     ///
     /// ```
     /// use std::time::Duration;
@@ -232,7 +232,7 @@ fixed_windows! {
 sliding_windows!(SlidingEventTimeWindows);
 
 fixed_windows! {
-    /// Windows of processing time that overlap: each record is in `size / slide` of them.
+    /// Fixed-size, overlapping processing-time windows. Each record belongs to `size / slide` of them.
     SlidingProcessingTimeWindows, ProcessingTimeTrigger, false, |_timestamp, context| context.current_processing_time()
 }
 sliding_windows!(SlidingProcessingTimeWindows);

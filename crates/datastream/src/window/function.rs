@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 
 use super::Window;
-use super::state::{Declared, WindowState, WindowStates};
+use super::state::{DeclaredStates, WindowState, WindowStates};
 use crate::Data;
 use crate::collector::Collector;
 use crate::error::Result;
@@ -16,7 +16,7 @@ use crate::state::ValueState;
 pub struct WindowContext<'a, W> {
     pub(crate) window: &'a W,
     pub(crate) process: ProcessContext<'a>,
-    pub(super) states: Option<&'a Declared<W>>,
+    pub(super) states: Option<&'a DeclaredStates<W>>,
 }
 
 impl<W> WindowContext<'_, W> {
@@ -32,7 +32,7 @@ impl<'a, W: Window> WindowContext<'a, W> {
     /// # Errors
     /// Fails if the state was not [declared](ProcessWindowFunction::declare_state) with this name and type.
     pub fn global_state<V: Data>(&self, name: &str) -> Result<&'a ValueState<V>> {
-        Ok(Declared::global(self.states, name)?)
+        Ok(DeclaredStates::global(self.states, name)?)
     }
 
     /// Returns state for this key and window that persists between its firings, like Flink's `windowState()`.
@@ -40,7 +40,7 @@ impl<'a, W: Window> WindowContext<'a, W> {
     /// # Errors
     /// Fails if the state was not [declared](ProcessWindowFunction::declare_state) with this name and type.
     pub fn window_state<V: Data>(&self, name: &str) -> Result<WindowState<'a, W, V>> {
-        Ok(Declared::of_window(self.states, name, self.window)?)
+        Ok(DeclaredStates::of_window(self.states, name, self.window)?)
     }
 }
 

@@ -10,8 +10,8 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::time::Timestamp;
 
 use super::merging::add_window;
-use super::operator::Around;
-use super::store::{KeyWindows, Live, Store};
+use super::operator::WindowRuntime;
+use super::store::{KeyWindows, OpenWindow, Store};
 use super::trigger::{OwnTimers, TriggerContext, WindowTimers};
 use super::{Trigger, TriggerResult, Window, WindowAssigner, WindowAssignerContext, WindowFold};
 use crate::Data;
@@ -19,7 +19,7 @@ use crate::chain::Push;
 use crate::error::operator_error;
 use crate::key::{Key, KeyHash, KeySelector};
 use crate::state::TimeDomain;
-use crate::state::cold::Cold;
+use crate::state::spill::Spiller;
 
 /// The general window operator, which stores windows by key and uses timers.
 pub(crate) struct GeneralWindows<T, K, A, G, C>
@@ -31,7 +31,7 @@ where
     pub(crate) trigger: G,
     pub(crate) lateness: i64,
     pub(crate) store: Store<K, A::Window, C, G::State>,
-    pub(crate) cold: Cold,
+    pub(crate) spiller: Spiller,
     /// The record's windows.
     pub(crate) windows: Vec<A::Window>,
     /// Which of the key's windows merge.
@@ -82,7 +82,7 @@ where
         S: KeySelector<T, Key = K>,
         K: Borrow<S::Borrowed>,
     {
-        self.cold.prepare(&mut self.store, records.len(), |store, wanted| {
+        self.spiller.prepare(&mut self.store, records.len(), |store, wanted| {
             for record in records {
                 selector.with(record, |key| wanted.push(key.key_hash(), store.contains::<S::Borrowed>(key)));
             }
@@ -91,7 +91,7 @@ where
 
     /// No timer of a clock is due before this.
     pub(crate) fn next_timer(&self, domain: TimeDomain) -> Option<Timestamp> {
-        self.store.next_timer(domain).into_iter().chain(self.cold.disk.next_due(domain)).min()
+        self.store.next_timer(domain).into_iter().chain(self.spiller.disk.next_due(domain)).min()
     }
 
     /// Takes the earliest timer of a clock that is due at `now`, with the slot of its key.
@@ -101,7 +101,7 @@ where
         now: Timestamp,
     ) -> OperatorResult<Option<(Timestamp, u32, A::Window)>> {
         let domain = if event_time { TimeDomain::EventTime } else { TimeDomain::ProcessingTime };
-        self.cold.wake(&mut self.store, domain, now, |store| store.next_timer(domain))?;
+        self.spiller.wake(&mut self.store, domain, now, |store| store.next_timer(domain))?;
         Ok(self.store.pop_due(event_time, now))
     }
 
@@ -113,7 +113,7 @@ where
         timestamp: Timestamp,
         selector: &S,
         fold: &mut F,
-        around: &mut Around<K, A::Window, T, F::Out>,
+        around: &mut WindowRuntime<K, A::Window, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -169,7 +169,7 @@ where
         record: T,
         timestamp: Timestamp,
         fold: &mut F,
-        around: &mut Around<K, A::Window, T, F::Out>,
+        around: &mut WindowRuntime<K, A::Window, T, F::Out>,
     ) -> OperatorResult<()>
     where
         F: WindowFold<K, A::Window, T, Contents = C>,
@@ -207,7 +207,7 @@ where
         let Some(of_key) = &mut self.store.slots[slot as usize] else { return 0 };
         let found = of_key.windows.iter().position(|live| live.window == window);
         found.unwrap_or_else(|| {
-            of_key.windows.push(Live::new(window));
+            of_key.windows.push(OpenWindow::new(window));
             of_key.windows.len() - 1
         })
     }
@@ -218,7 +218,7 @@ where
         slot: u32,
         window: A::Window,
         fold: &mut F,
-        around: &mut Around<K, A::Window, T, F::Out>,
+        around: &mut WindowRuntime<K, A::Window, T, F::Out>,
     ) -> OperatorResult<usize>
     where
         F: WindowFold<K, A::Window, T, Contents = C>,
@@ -233,11 +233,11 @@ where
             return self.grow(slot, one, result, around).map(|()| one);
         }
         self.merged.sort_unstable();
-        let mut others: Vec<Live<A::Window, C, G::State>> =
+        let mut others: Vec<OpenWindow<A::Window, C, G::State>> =
             self.merged.iter().rev().map(|index| of_key.windows.swap_remove(*index)).collect();
         others.sort_by(|a, b| a.window.cmp(&b.window));
         let at = of_key.windows.len();
-        let mut live = Live::new(result);
+        let mut live = OpenWindow::new(result);
         if !others.is_empty() {
             let contents = others.iter_mut().filter_map(|other| other.contents.take());
             live.contents = contents.reduce(|a, b| fold.merge(a, b));
@@ -259,13 +259,13 @@ where
         slot: u32,
         at: usize,
         larger: A::Window,
-        around: &mut Around<K, A::Window, T, O>,
+        around: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
         let Some((_, live, of_key, timers)) = parts(&mut self.store, slot, at) else { return Ok(()) };
         if live.window == larger {
             return Ok(());
         }
-        let before = Live::new(std::mem::replace(&mut live.window, larger));
+        let before = OpenWindow::new(std::mem::replace(&mut live.window, larger));
         live.timer = None;
         let states = live.trigger.take().into_iter().collect();
         let mut context = context!(around, timers, of_key, slot, live);
@@ -278,7 +278,7 @@ where
         &mut self,
         slot: u32,
         at: usize,
-        around: &mut Around<K, A::Window, T, O>,
+        around: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
         let Some(of_key) = &mut self.store.slots[slot as usize] else { return Ok(()) };
         let live = of_key.windows.swap_remove(at);
@@ -289,9 +289,9 @@ where
     fn clear<O: Data>(
         &mut self,
         slot: u32,
-        mut gone: Live<A::Window, C, G::State>,
+        mut gone: OpenWindow<A::Window, C, G::State>,
         event_time: bool,
-        around: &mut Around<K, A::Window, T, O>,
+        around: &mut WindowRuntime<K, A::Window, T, O>,
     ) -> OperatorResult<()> {
         let cleanup = self.cleanup_time(&gone.window);
         let Some(of_key) = &mut self.store.slots[slot as usize] else { return Ok(()) };
@@ -319,7 +319,7 @@ where
         event_time: bool,
         now: Timestamp,
         fold: &mut F,
-        around: &mut Around<K, A::Window, T, F::Out>,
+        around: &mut WindowRuntime<K, A::Window, T, F::Out>,
         next: &mut N,
     ) -> OperatorResult<()>
     where
@@ -358,7 +358,7 @@ where
 }
 
 /// A key, one of its windows, how many timers the key has, and all timers.
-type Parts<'a, K, W, C, S> = (&'a K, &'a mut Live<W, C, S>, &'a mut u32, &'a mut WindowTimers<W>);
+type Parts<'a, K, W, C, S> = (&'a K, &'a mut OpenWindow<W, C, S>, &'a mut u32, &'a mut WindowTimers<W>);
 
 fn parts<K, W, C, S>(store: &mut Store<K, W, C, S>, slot: u32, at: usize) -> Option<Parts<'_, K, W, C, S>> {
     let KeyWindows { key, windows, timers } = store.slots[slot as usize].as_mut()?;
@@ -370,9 +370,9 @@ fn act<T: Data, K: Key + Sync, W: Window, C, S, F>(
     result: TriggerResult,
     is_last: bool,
     key: &K,
-    live: &mut Live<W, C, S>,
+    live: &mut OpenWindow<W, C, S>,
     fold: &mut F,
-    around: &mut Around<K, W, T, F::Out>,
+    around: &mut WindowRuntime<K, W, T, F::Out>,
 ) -> OperatorResult<()>
 where
     F: WindowFold<K, W, T, Contents = C>,

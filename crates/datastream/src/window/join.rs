@@ -16,7 +16,7 @@ use crate::collector::Collector;
 use crate::error::Result;
 use crate::key::{Key, KeySelector};
 use crate::keyed::Keyed;
-use crate::side::OutputTag;
+use crate::side_output::OutputTag;
 use crate::stream::DataStream;
 
 /// A record of either input of a window join, as its assigner, trigger and evictor see it.

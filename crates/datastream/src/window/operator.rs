@@ -18,7 +18,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::aligned::AlignedWindows;
 use super::general::GeneralWindows;
-use super::state::{Declared, FunctionState, Lifetime};
+use super::state::{DeclaredStates, FunctionState, Lifetime};
 use super::store::Store;
 use super::{Trigger, Window, WindowAssigner, WindowContext, WindowFold};
 use crate::Data;
@@ -27,16 +27,16 @@ use crate::collector::Collector;
 use crate::error::operator_error;
 use crate::key::{Key, KeySelector};
 use crate::process::{Runtime, TaskInfo};
-use crate::side::OutputTag;
+use crate::side_output::OutputTag;
 use crate::state::TimeDomain;
-use crate::state::cold::{Cold, Hot, Room};
+use crate::state::spill::{MemoryBudget, Spillable, Spiller};
 
 /// The name of the state that holds the windows.
 pub(crate) const CONTENTS: &str = "window-contents";
 
 /// The function, output and runtime services that the windows of a subtask share. `T` is the input type and
 /// `O` the output type.
-pub(crate) struct Around<K, W, T, O> {
+pub(crate) struct WindowRuntime<K, W, T, O> {
     pub(crate) runtime: Runtime,
     pub(crate) out: Collector<O>,
     late: Option<OutputTag<T>>,
@@ -45,7 +45,7 @@ pub(crate) struct Around<K, W, T, O> {
     states: Option<FunctionState<K, W>>,
 }
 
-impl<K: Key + Sync, W: Window, T: Data, O: Data> Around<K, W, T, O> {
+impl<K: Key + Sync, W: Window, T: Data, O: Data> WindowRuntime<K, W, T, O> {
     /// Emits a window of a key, unless it is empty.
     #[inline]
     pub(crate) fn fire<F: WindowFold<K, W, T, Out = O>>(
@@ -62,7 +62,7 @@ impl<K: Key + Sync, W: Window, T: Data, O: Data> Around<K, W, T, O> {
         let timestamp = window.max_timestamp();
         self.out.at(timestamp);
         let (process, out) = (self.runtime.context(timestamp), &mut self.out);
-        let call = |states: Option<&Declared<W>>| {
+        let call = |states: Option<&DeclaredStates<W>>| {
             let mut context = WindowContext { window, process, states };
             fold.fire(key, &mut context, contents, keep, out).map_err(operator_error)
         };
@@ -152,8 +152,8 @@ where
     F: WindowFold<S::Key, A::Window, T>,
 {
     fold: F,
-    around: Around<S::Key, A::Window, T, F::Out>,
-    windows: Kind<T, S, A, G, F>,
+    around: WindowRuntime<S::Key, A::Window, T, F::Out>,
+    windows: WindowOperator<T, S, A, G, F>,
     share: KeyedShare,
 }
 
@@ -168,14 +168,15 @@ where
     #[expect(clippy::type_complexity, reason = "it is taken apart at once")]
     fn into_kept(
         self,
-    ) -> ((Kind<T, S, A, G, F>, KeyedShare, Timestamp), Option<FunctionState<S::Key, A::Window>>) {
+    ) -> ((WindowOperator<T, S, A, G, F>, KeyedShare, Timestamp), Option<FunctionState<S::Key, A::Window>>)
+    {
         ((self.windows, self.share, self.around.runtime.watermark), self.around.states)
     }
 }
 
 /// The implementation in use. Both give the same results where both apply.
 #[expect(clippy::large_enum_variant, reason = "a subtask has one")]
-enum Kind<T, S, A, G, F>
+enum WindowOperator<T, S, A, G, F>
 where
     S: KeySelector<T>,
     A: WindowAssigner<T>,
@@ -186,7 +187,7 @@ where
     General(GeneralWindows<T, S::Key, A, G, F::Contents>, PhantomData<S>),
 }
 
-impl<T, S, A, G, F> Kind<T, S, A, G, F>
+impl<T, S, A, G, F> WindowOperator<T, S, A, G, F>
 where
     T: Data,
     S: KeySelector<T>,
@@ -200,7 +201,7 @@ where
         match (self, before) {
             (Self::Aligned(windows), Self::Aligned(before)) => windows.take_from(before),
             (Self::General(windows, _), Self::General(before, _)) => {
-                (windows.store, windows.cold) = (before.store, before.cold)
+                (windows.store, windows.spiller) = (before.store, before.spiller)
             }
             (Self::Aligned(_), Self::General(..)) | (Self::General(..), Self::Aligned(_)) => {
                 return Err(OperatorError::recoverable(
@@ -227,17 +228,17 @@ where
 
     fn restore(&mut self, restored: &RestoredState) -> OperatorResult<()> {
         match &mut self.windows {
-            Kind::Aligned(windows) => windows.adopt(restored),
-            Kind::General(windows, _) => windows.store.adopt(restored, &mut windows.cold),
+            WindowOperator::Aligned(windows) => windows.adopt(restored),
+            WindowOperator::General(windows, _) => windows.store.adopt(restored, &mut windows.spiller),
         }
     }
 
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
         match &mut self.windows {
-            Kind::Aligned(windows) => windows.retain(kept),
-            Kind::General(windows, _) => {
+            WindowOperator::Aligned(windows) => windows.retain(kept),
+            WindowOperator::General(windows, _) => {
                 windows.store.retain(&|hash| kept.keeps(hash));
-                windows.cold.disk.retain(kept.groups())
+                windows.spiller.disk.retain(kept.groups())
             }
         }
     }
@@ -245,13 +246,13 @@ where
     fn capture(&mut self) -> OperatorResult<Vec<Captured>> {
         // Others may need the room though no records come here.
         let mut all = vec![match &mut self.windows {
-            Kind::Aligned(windows) => {
-                windows.make_room(0, |_| ())?;
+            WindowOperator::Aligned(windows) => {
+                windows.reserve(0, |_| ())?;
                 windows.capture()
             }
-            Kind::General(GeneralWindows { store, cold, .. }, _) => {
-                cold.make_room(store, 0)?;
-                store.capture(&cold.disk)
+            WindowOperator::General(GeneralWindows { store, spiller, .. }, _) => {
+                spiller.reserve(store, 0)?;
+                store.capture(&spiller.disk)
             }
         }];
         if let Some(states) = &mut self.around.states {
@@ -298,14 +299,18 @@ where
         let states =
             FunctionState::open(states.flatten(), context, lifetime, |states| fold.declare_state(states))?;
         let windows = match self.assigner.aligned().filter(|_| self.trigger.is_event_time_trigger()) {
-            Some(aligned) => Kind::Aligned(AlignedWindows::new(aligned, self.lateness, Room::new(context))),
-            None => Kind::General(
+            Some(aligned) => WindowOperator::Aligned(AlignedWindows::new(
+                aligned,
+                self.lateness,
+                MemoryBudget::new(context),
+            )),
+            None => WindowOperator::General(
                 GeneralWindows {
                     assigner: self.assigner.clone(),
                     trigger: self.trigger.clone(),
                     lateness: self.lateness,
                     store: Store::default(),
-                    cold: Cold::new(context),
+                    spiller: Spiller::new(context),
                     windows: Vec::new(),
                     merged: Vec::new(),
                     existing: Vec::new(),
@@ -313,7 +318,7 @@ where
                 PhantomData,
             ),
         };
-        let around = Around {
+        let around = WindowRuntime {
             runtime: Runtime::new(context),
             out: Collector::default(),
             late: self.late.clone(),
@@ -370,13 +375,13 @@ where
         let Some(Running { fold, around, windows, .. }) = &mut self.running else { return Ok(()) };
         let (selector, values) = (&self.stage.selector, values.collect::<Vec<T>>());
         match windows {
-            Kind::Aligned(windows) => {
+            WindowOperator::Aligned(windows) => {
                 windows.prepare(&values, &timestamps, selector)?;
                 let mut records = values.into_iter().zip(timestamps);
                 records
                     .try_for_each(|(value, time)| windows.element(value, time, selector, fold, around, next))
             }
-            Kind::General(windows, _) => {
+            WindowOperator::General(windows, _) => {
                 windows.prepare(&values, selector)?;
                 let mut records = values.into_iter().zip(timestamps);
                 records
@@ -396,8 +401,10 @@ where
         if watermark > before {
             around.runtime.watermark = watermark;
             match windows {
-                Kind::Aligned(windows) => windows.watermark(before, fold, around, next)?,
-                Kind::General(windows, _) => windows.advance(true, watermark, fold, around, next)?,
+                WindowOperator::Aligned(windows) => windows.watermark(before, fold, around, next)?,
+                WindowOperator::General(windows, _) => {
+                    windows.advance(true, watermark, fold, around, next)?
+                }
             }
             around
                 .states
@@ -409,14 +416,14 @@ where
 
     fn next_processing_time(&self) -> Option<Timestamp> {
         let (Running { windows, around, .. }, domain) = (self.running.as_ref()?, TimeDomain::ProcessingTime);
-        let Kind::General(windows, _) = windows else { return None };
+        let WindowOperator::General(windows, _) = windows else { return None };
         let of_states = around.states.as_ref().and_then(|states| states.backend.next_timer(domain));
         windows.next_timer(domain).into_iter().chain(of_states).min()
     }
 
     fn processing_time<N: Push<F::Out>>(&mut self, now_ms: Timestamp, next: &mut N) -> OperatorResult<()> {
         let Some(Running { fold, around, windows, .. }) = &mut self.running else { return Ok(()) };
-        let Kind::General(windows, _) = windows else { return Ok(()) };
+        let WindowOperator::General(windows, _) = windows else { return Ok(()) };
         windows.advance(false, now_ms, fold, around, next)?;
         around.states.iter_mut().try_for_each(|states| states.advance(TimeDomain::ProcessingTime, now_ms))
     }

@@ -16,10 +16,12 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::Data;
 use crate::key::Key;
-use crate::state::cold::{Choice, Disk, Hot, Leaving, Measured, Sample, decode, heap_bytes};
+use crate::state::spill::{
+    EvictionPlan, MemoryUsage, Sample, SpillBatch, SpillStore, Spillable, decode, heap_bytes,
+};
 
 /// A window's start and its contents by key, as stored in checkpoints and spill files.
-pub(crate) type SavedPane<K, C> = (Timestamp, Vec<(K, C)>);
+pub(crate) type PaneSnapshot<K, C> = (Timestamp, Vec<(K, C)>);
 
 /// The contents of one window, by key.
 pub(crate) struct Pane<K, C> {
@@ -30,7 +32,7 @@ pub(crate) struct Pane<K, C> {
     /// Positions in `entries`, by hash.
     index: HashTable<u32>,
     /// The keys that have left memory, once there are any.
-    pub(crate) disk: Option<Box<Disk>>,
+    pub(crate) disk: Option<Box<SpillStore>>,
 }
 
 impl<K: Hash + Eq, C> Pane<K, C> {
@@ -73,9 +75,9 @@ impl<K: Hash + Eq, C> Pane<K, C> {
 }
 
 /// A pane together with the hasher of its keys.
-pub(crate) struct Hashed<'a, K, C>(pub(crate) &'a mut Pane<K, C>, pub(crate) &'a RandomState);
+pub(crate) struct HashedPane<'a, K, C>(pub(crate) &'a mut Pane<K, C>, pub(crate) &'a RandomState);
 
-impl<K: Key, C: Data> Hashed<'_, K, C> {
+impl<K: Key, C: Data> HashedPane<'_, K, C> {
     /// Adds the contents of a key that is not there.
     pub(crate) fn add(&mut self, (key, contents): (K, C)) {
         let at = self.0.position(self.1, self.1.hash_one(&key), &key);
@@ -83,9 +85,9 @@ impl<K: Key, C: Data> Hashed<'_, K, C> {
     }
 }
 
-impl<K: Key, C: Data> Hot for Hashed<'_, K, C> {
-    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
-        let codec = Codec::of::<SavedPane<K, C>>();
+impl<K: Key, C: Data> Spillable for HashedPane<'_, K, C> {
+    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
+        let codec = Codec::of::<PaneSnapshot<K, C>>();
         for (key, contents) in &self.0.entries {
             if let (Some(place), Some(contents)) = (choice.leaves(key.key_hash()), contents) {
                 leaving.push(
@@ -111,7 +113,7 @@ impl<K: Key, C: Data> Hot for Hashed<'_, K, C> {
     }
 
     fn read(&mut self, _: usize, entry: &[u8]) -> OperatorResult<()> {
-        let (_, entries) = decode::<SavedPane<K, C>>(entry)?;
+        let (_, entries) = decode::<PaneSnapshot<K, C>>(entry)?;
         entries.into_iter().for_each(|entry| self.add(entry));
         Ok(())
     }
@@ -176,7 +178,7 @@ impl<K, C> Panes<K, C> {
     }
 }
 
-impl<K: Key, C: Data> Measured for Panes<K, C> {
+impl<K: Key, C: Data> MemoryUsage for Panes<K, C> {
     fn keys(&self) -> usize {
         self.panes.iter().map(|pane| pane.entries.len()).sum()
     }

@@ -99,7 +99,7 @@ macro_rules! sessions {
 }
 
 sessions! {
-    /// Sessions of event time: the records of a key that follow each other within a gap.
+    /// Event-time session windows, which group the records of a key until a gap of inactivity.
     ///
     /// ```
     /// use std::time::Duration;
@@ -112,7 +112,7 @@ sessions! {
 }
 
 sessions! {
-    /// Sessions of processing time: the records of a key that follow each other within a gap.
+    /// Processing-time session windows, which group the records of a key until a gap of inactivity.
     ProcessingTimeSessionWindows, ProcessingTimeTrigger, false, |_timestamp, context| context.current_processing_time()
 }
 

@@ -20,7 +20,7 @@ use crate::state::{StateBackend, StateDescriptor, TimeDomain, ValueState};
 /// [`ProcessWindowFunction::declare_state`](super::ProcessWindowFunction::declare_state).
 pub struct WindowStates<'a, K, W> {
     backend: &'a mut StateBackend<K>,
-    declared: &'a mut Declared<W>,
+    declared: &'a mut DeclaredStates<W>,
     is_merging: bool,
 }
 
@@ -81,7 +81,7 @@ impl<W: Window, V: Data> WindowState<'_, W, V> {
 }
 
 /// A type-erased per-window state.
-trait OfWindows<W>: Any {
+trait AnyWindowState<W>: Any {
     /// Whether the current key has a value for a window.
     fn has(&self, window: &W) -> bool;
 
@@ -89,7 +89,7 @@ trait OfWindows<W>: Any {
     fn forget(&self, goes: &dyn Fn(&W) -> bool);
 }
 
-impl<W: Window, V: Data> OfWindows<W> for ValueState<Vec<(W, V)>> {
+impl<W: Window, V: Data> AnyWindowState<W> for ValueState<Vec<(W, V)>> {
     fn has(&self, window: &W) -> bool {
         self.get().is_some_and(|all| all.iter().any(|(other, _)| other == window))
     }
@@ -106,12 +106,12 @@ impl<W: Window, V: Data> OfWindows<W> for ValueState<Vec<(W, V)>> {
 }
 
 /// The declared states of a window function. There are few, so lookup by name is linear.
-pub(super) struct Declared<W> {
+pub(super) struct DeclaredStates<W> {
     global: Vec<(String, Box<dyn Any>)>,
-    of_windows: Vec<(String, Box<dyn OfWindows<W>>)>,
+    of_windows: Vec<(String, Box<dyn AnyWindowState<W>>)>,
 }
 
-impl<W: Window> Declared<W> {
+impl<W: Window> DeclaredStates<W> {
     pub(super) fn global<'a, V: Data>(
         this: Option<&'a Self>,
         name: &str,
@@ -157,7 +157,7 @@ impl Lifetime {
 /// The states of a window's function in one subtask.
 pub(crate) struct FunctionState<K, W> {
     pub(super) backend: StateBackend<K>,
-    declared: Declared<W>,
+    declared: DeclaredStates<W>,
     lifetime: Lifetime,
 }
 
@@ -173,7 +173,7 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
             Some(before) => before.backend.reassign_with_spilled(context)?,
             None => StateBackend::new(context),
         };
-        let mut declared = Declared { global: Vec::new(), of_windows: Vec::new() };
+        let mut declared = DeclaredStates { global: Vec::new(), of_windows: Vec::new() };
         let mut states =
             WindowStates { backend: &mut backend, declared: &mut declared, is_merging: lifetime.is_merging };
         declare(&mut states).map_err(operator_error)?;
@@ -187,7 +187,7 @@ impl<K: Key + Sync, W: Window> FunctionState<K, W> {
         &mut self,
         key: &K,
         window: &W,
-        call: impl FnOnce(&Declared<W>) -> OperatorResult<()>,
+        call: impl FnOnce(&DeclaredStates<W>) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         self.backend.fetch(std::iter::once(key))?;
         let found = self.backend.find(key)?;

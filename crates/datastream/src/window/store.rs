@@ -23,21 +23,22 @@ use super::operator::CONTENTS;
 use super::trigger::{KnownTimer, OwnTimers, WindowTimer, WindowTimers};
 use crate::Data;
 use crate::key::Key;
-use crate::state::cold::{
-    Choice, Cold, Disk, Hot, KEYS_AT_ONCE, Leaving, Measured, Sample, decode, heap_bytes,
+use crate::state::spill::{
+    EvictionPlan, MAX_LOAD_KEYS, MemoryUsage, Sample, SpillBatch, SpillStore, Spillable, Spiller, decode,
+    heap_bytes,
 };
 use crate::state::{Frames, Layout, Schema, TimeDomain, encode_list};
 
 /// An open window, with its contents and trigger state.
 #[derive(Clone)]
-pub(crate) struct Live<W, C, S> {
+pub(crate) struct OpenWindow<W, C, S> {
     pub(crate) window: W,
     pub(crate) contents: Option<C>,
     pub(crate) trigger: Option<S>,
     pub(crate) timer: KnownTimer,
 }
 
-impl<W, C, S> Live<W, C, S> {
+impl<W, C, S> OpenWindow<W, C, S> {
     pub(crate) fn new(window: W) -> Self {
         Self { window, contents: None, trigger: None, timer: None }
     }
@@ -47,7 +48,7 @@ impl<W, C, S> Live<W, C, S> {
 #[derive(Clone)]
 pub(crate) struct KeyWindows<K, W, C, S> {
     pub(crate) key: K,
-    pub(crate) windows: Vec<Live<W, C, S>>,
+    pub(crate) windows: Vec<OpenWindow<W, C, S>>,
     /// How many timers it has.
     pub(crate) timers: u32,
 }
@@ -62,7 +63,7 @@ pub(crate) struct Store<K, W, C, S> {
 }
 
 /// The checkpointed form of a key: its windows, its event-time timers and its processing-time timers.
-type Saved<K, W, C, S> = (K, Vec<(W, Option<C>, Option<S>)>, Vec<(Timestamp, W)>, Vec<(Timestamp, W)>);
+type KeySnapshot<K, W, C, S> = (K, Vec<(W, Option<C>, Option<S>)>, Vec<(Timestamp, W)>, Vec<(Timestamp, W)>);
 
 /// How many keys are in one frame of a checkpoint.
 const FRAME_KEYS: usize = 4096;
@@ -81,7 +82,7 @@ impl<K, W, C, S> Default for Store<K, W, C, S> {
 
 impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     /// Adds what the checkpoint has.
-    pub(crate) fn adopt(&mut self, restored: &RestoredState, cold: &mut Cold) -> OperatorResult<()> {
+    pub(crate) fn adopt(&mut self, restored: &RestoredState, spiller: &mut Spiller) -> OperatorResult<()> {
         let reading = Self::layout().reading(
             restored,
             (CONTENTS, StateKind::Keyed),
@@ -92,20 +93,20 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
             },
         )?;
         for frame in restored.keyed(CONTENTS, reading.written())? {
-            let mut saved = reading.read_list::<Saved<K, W, C, S>>(CONTENTS, &frame?.1)?.into_iter();
+            let mut saved = reading.read_list::<KeySnapshot<K, W, C, S>>(CONTENTS, &frame?.1)?.into_iter();
             while saved.len() > 0 {
-                cold.make_room(self, saved.len().min(KEYS_AT_ONCE))?;
-                saved.by_ref().take(KEYS_AT_ONCE).for_each(|of_key| self.add(of_key));
+                spiller.reserve(self, saved.len().min(MAX_LOAD_KEYS))?;
+                saved.by_ref().take(MAX_LOAD_KEYS).for_each(|of_key| self.add(of_key));
             }
         }
         Ok(())
     }
 
     /// Adds a key that is not there.
-    fn add(&mut self, (key, windows, event, processing): Saved<K, W, C, S>) {
+    fn add(&mut self, (key, windows, event, processing): KeySnapshot<K, W, C, S>) {
         let slot = self.slot(&key);
         let Some(of_key) = &mut self.slots[slot as usize] else { return };
-        let live = |(window, contents, trigger)| Live { window, contents, trigger, timer: None };
+        let live = |(window, contents, trigger)| OpenWindow { window, contents, trigger, timer: None };
         of_key.windows.extend(windows.into_iter().map(live));
         for (event_time, timers) in [(true, event), (false, processing)] {
             for (time, window) in timers {
@@ -205,12 +206,12 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     }
 
     /// Captures everything, with what is on `disk`.
-    pub(crate) fn capture(&self, disk: &Disk) -> Captured {
+    pub(crate) fn capture(&self, disk: &SpillStore) -> Captured {
         let on_disk = disk.capture(vec![Frames::lists(CONTENTS, Self::layout().text()).into()]);
         let slots = self.slots.clone();
         let (event, processing) = (self.timers.event.clone(), self.timers.processing.clone());
         Box::new(move |writer, max_parallelism| {
-            let mut saved: Vec<Option<Saved<K, W, C, S>>> = Vec::with_capacity(slots.len());
+            let mut saved: Vec<Option<KeySnapshot<K, W, C, S>>> = Vec::with_capacity(slots.len());
             saved.extend(slots.into_iter().map(|of_key| {
                 let KeyWindows { key, windows, .. } = of_key?;
                 let windows = windows.into_iter().map(|live| (live.window, live.contents, live.trigger));
@@ -226,13 +227,13 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
                     timers.push((time, window));
                 }
             }
-            let mut groups: Vec<Vec<Saved<K, W, C, S>>> = Vec::new();
+            let mut groups: Vec<Vec<KeySnapshot<K, W, C, S>>> = Vec::new();
             groups.resize_with(usize::from(max_parallelism), Vec::new);
             for of_key in saved.into_iter().flatten() {
                 let group = streamkeeper_dataflow::key_group::key_group(of_key.0.key_hash(), max_parallelism);
                 groups[usize::from(group)].push(of_key);
             }
-            let (layout, codec) = (Self::layout(), Codec::of::<Saved<K, W, C, S>>());
+            let (layout, codec) = (Self::layout(), Codec::of::<KeySnapshot<K, W, C, S>>());
             layout.write_types(writer)?;
             for (group, keys) in (0..).zip(groups) {
                 for keys in keys.chunks(FRAME_KEYS) {
@@ -251,7 +252,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Store<K, W, C, S> {
     }
 }
 
-impl<K: Key + Sync, W: Window, C: Data, S: Data> Measured for Store<K, W, C, S> {
+impl<K: Key + Sync, W: Window, C: Data, S: Data> MemoryUsage for Store<K, W, C, S> {
     fn keys(&self) -> usize {
         self.index.len()
     }
@@ -275,8 +276,8 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Measured for Store<K, W, C, S> 
     }
 }
 
-impl<K: Key + Sync, W: Window, C: Data, S: Data> Hot for Store<K, W, C, S> {
-    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+impl<K: Key + Sync, W: Window, C: Data, S: Data> Spillable for Store<K, W, C, S> {
+    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
         let place = |of_key: &Option<KeyWindows<K, W, C, S>>| choice.leaves(of_key.as_ref()?.key.key_hash());
         let places: Vec<Option<u64>> = self.slots.iter().map(place).collect();
         // By clock, in the order of slots and then of time.
@@ -286,7 +287,7 @@ impl<K: Key + Sync, W: Window, C: Data, S: Data> Hot for Store<K, W, C, S> {
             leave.sort_by_key(|(_, slot, _)| *slot);
             leave.into_iter().peekable()
         });
-        let codec = Codec::of::<Saved<K, W, C, S>>();
+        let codec = Codec::of::<KeySnapshot<K, W, C, S>>();
         let (mut windows, mut own) = (Vec::new(), [Vec::new(), Vec::new()]);
         for (slot, (of_key, place)) in (0..).zip(self.slots.iter().zip(places.iter().copied())) {
             let (Some(of_key), Some(place)) = (of_key, place) else { continue };
@@ -371,20 +372,20 @@ mod tests {
         for n in 0..100i64 {
             let slot = store.slot(format!("{n}").as_str());
             let window = TimeWindow::new(n, n + 10);
-            let live = Live { window, contents: Some(n), trigger: Some(7), timer: None };
+            let live = OpenWindow { window, contents: Some(n), trigger: Some(7), timer: None };
             store.slots[slot as usize].as_mut().expect("in use").windows.push(live);
             set_timer(&mut store, slot, window, n % 2 == 0, n);
         }
         let mut writer = StateWriter::new("op");
-        let mut cold = Cold::new(&OperatorContext::detached("op", 0, 1));
-        store.capture(&cold.disk)(&mut writer, 128).expect("plain values");
+        let mut spiller = Spiller::new(&OperatorContext::detached("op", 0, 1));
+        store.capture(&spiller.disk)(&mut writer, 128).expect("plain values");
         let segments = writer.into_segments();
         let mut seen = Vec::new();
         for (subtask, groups) in [0..50, 50..128].into_iter().enumerate() {
             let restored = RestoredState::share(&segments, subtask, 2, |group| groups.contains(&group))
                 .expect("one fingerprint");
             let mut part = Sums::default();
-            part.adopt(&restored, &mut cold).expect("the same types");
+            part.adopt(&restored, &mut spiller).expect("the same types");
             for event_time in [true, false] {
                 while let Some((time, slot, window)) = part.pop_due(event_time, 1000) {
                     let of_key = part.slots[slot as usize].as_ref().expect("in use");

@@ -13,7 +13,7 @@ use crate::aggregate::AggregateFunction;
 use crate::collector::Collector;
 use crate::key::KeySelector;
 use crate::keyed::{Keyed, KeyedStream};
-use crate::side::OutputTag;
+use crate::side_output::OutputTag;
 use crate::stream::DataStream;
 
 /// A keyed stream that is grouped into windows. `T` is the record type, `S` the key selector, `A` the

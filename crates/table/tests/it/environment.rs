@@ -15,6 +15,15 @@ use streamkeeper_sql::session::StatementResult;
 use streamkeeper_table::{Error, StreamTableEnvironment};
 use streamkeeper_types::record::{Changelog, Record as _, Row, RowKind};
 
+#[test]
+fn main_prints_the_message_of_an_invalid_query() {
+    let env = StreamExecutionEnvironment::new();
+    let tables = StreamTableEnvironment::create(&env);
+    let error = tables.sql_query("SELECT * FROM nowhere").map(drop).unwrap_err();
+    assert!(error.to_string().contains("nowhere"), "{error}");
+    assert_eq!(format!("{error:?}"), error.to_string());
+}
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, Record)]
 struct Click {
     visitor: String,

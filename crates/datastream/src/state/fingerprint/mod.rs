@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::codec::{Codec, Shape, shape_of};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::schema::{Plain, Schema};
+use super::schema::{Primitive, Schema};
 use crate::Data;
 
 /// The maximum length of a fingerprint. A longer one is truncated, and ends with a hash of the rest.
@@ -64,7 +64,7 @@ fn schema_of(shape: &Shape) -> Option<Schema> {
     let named = |(name, part): &(&str, Shape)| Some(((*name).to_owned(), schema_of(part)?));
     Some(match shape {
         Shape::Unseen | Shape::Unsupported => return None,
-        Shape::Leaf { kind, .. } => Schema::Plain(Plain::of(kind)?),
+        Shape::Leaf { kind, .. } => Schema::Primitive(Primitive::of(kind)?),
         Shape::Recursive(name) => Schema::Recursive((*name).to_owned()),
         Shape::Option(inner) => Schema::optional(schema_of(inner)?),
         Shape::Sequence(inner) => Schema::list(schema_of(inner)?),

@@ -17,7 +17,7 @@ pub(super) use self::read::read;
 /// The encoding of a type's values. The strings are names of types, fields and variants.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Schema {
-    Plain(Plain),
+    Primitive(Primitive),
     /// Nothing is written.
     Unit,
     Option(Box<Schema>),
@@ -38,9 +38,9 @@ pub(crate) enum Schema {
 
 impl Schema {
     /// Of a time.
-    pub(crate) const I64: Self = Self::Plain(Plain::I64);
+    pub(crate) const I64: Self = Self::Primitive(Primitive::I64);
 
-    pub(crate) const U32: Self = Self::Plain(Plain::U32);
+    pub(crate) const U32: Self = Self::Primitive(Primitive::U32);
 
     /// Several values, one behind the other.
     pub(crate) fn tuple<const N: usize>(parts: [Self; N]) -> Self {
@@ -60,11 +60,11 @@ macro_rules! plain {
     ($($kind:ident $name:ident $type:ty, $visit:ident;)*) => {
         /// A primitive type.
         #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-        pub(crate) enum Plain {
+        pub(crate) enum Primitive {
             $($kind,)*
         }
 
-        impl Plain {
+        impl Primitive {
             /// Returns the primitive that has this name in a fingerprint.
             pub(super) fn of(name: &str) -> Option<Self> {
                 match name {
@@ -85,7 +85,7 @@ macro_rules! plain {
                 self,
                 input: &mut read::Input<'de>,
                 visitor: V,
-            ) -> Result<V::Value, read::Fault> {
+            ) -> Result<V::Value, read::ReadError> {
                 match self {
                     $(Self::$kind => visitor.$visit(read::next::<$type>(input)?),)*
                 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an incomplete fingerprint yields no schema.
 
-use super::{Plain, Schema};
+use super::{Primitive, Schema};
 
 /// Written types are never nested this deeply. A deeper fingerprint is corrupt, and must not overflow the
 /// stack.
@@ -91,7 +91,7 @@ impl<'a> Text<'a> {
         if !name.is_empty() && self.eat("{") {
             return Some(Schema::Struct(name.to_owned(), self.fields()?));
         }
-        Plain::of(name).map(Schema::Plain)
+        Primitive::of(name).map(Schema::Primitive)
     }
 
     fn fields(&mut self) -> Option<Vec<(String, Schema)>> {
@@ -157,8 +157,8 @@ impl<'a> Text<'a> {
             return Some(Item::Variant(word, self.schema()?));
         }
         let ends = [")", ", ", " | "].iter().any(|end| self.0.starts_with(end));
-        match Plain::of(word) {
-            Some(plain) if ends => Some(Item::Part(Schema::Plain(plain))),
+        match Primitive::of(word) {
+            Some(plain) if ends => Some(Item::Part(Schema::Primitive(plain))),
             None if ends => Some(Item::Variant(word, Schema::Unit)),
             _ => self.named(word).map(Item::Part),
         }
@@ -169,7 +169,7 @@ impl<'a> Text<'a> {
 fn variant(item: Item<'_>) -> Option<(String, Schema)> {
     Some(match item {
         Item::Variant(name, holds) => (name.to_owned(), holds),
-        Item::Part(Schema::Plain(plain)) => (plain.name().to_owned(), Schema::Unit),
+        Item::Part(Schema::Primitive(plain)) => (plain.name().to_owned(), Schema::Unit),
         Item::Part(Schema::Tuple(name, parts)) => (name, Schema::Tuple(String::new(), parts)),
         Item::Part(Schema::Struct(name, fields)) => (name, Schema::Struct(String::new(), fields)),
         Item::Part(_) => return None,

@@ -12,7 +12,7 @@ use serde::de::{
     MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
-use super::{Plain, Schema};
+use super::{Primitive, Schema};
 
 /// A value in the positional format.
 pub(super) struct Input<'de> {
@@ -38,12 +38,12 @@ pub(crate) fn read<'a, T: DeserializeOwned>(
 
 /// A deserialization error, with the field in which it occurred.
 #[derive(Debug)]
-pub(super) struct Fault {
+pub(super) struct ReadError {
     fields: Vec<String>,
     reason: String,
 }
 
-impl Display for Fault {
+impl Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.fields.is_empty() {
             let path: Vec<&str> = self.fields.iter().rev().map(String::as_str).collect();
@@ -53,15 +53,15 @@ impl Display for Fault {
     }
 }
 
-impl std::error::Error for Fault {}
+impl std::error::Error for ReadError {}
 
-impl Error for Fault {
+impl Error for ReadError {
     fn custom<T: Display>(reason: T) -> Self {
         Self { fields: Vec::new(), reason: reason.to_string() }
     }
 }
 
-impl Fault {
+impl ReadError {
     fn within(mut self, field: &str) -> Self {
         self.fields.push(field.to_owned());
         self
@@ -69,33 +69,33 @@ impl Fault {
 }
 
 /// The next plain value.
-pub(super) fn next<'de, T: Deserialize<'de>>(input: &mut Input<'de>) -> Result<T, Fault> {
+pub(super) fn next<'de, T: Deserialize<'de>>(input: &mut Input<'de>) -> Result<T, ReadError> {
     T::deserialize(&mut input.bytes)
-        .map_err(|error| Fault::custom(format_args!("the stored value is corrupt: {error}")))
+        .map_err(|error| ReadError::custom(format_args!("the stored value is corrupt: {error}")))
 }
 
 /// How many elements follow.
-fn length(input: &mut Input<'_>) -> Result<usize, Fault> {
-    usize::try_from(next::<u64>(input)?).map_err(Fault::custom)
+fn length(input: &mut Input<'_>) -> Result<usize, ReadError> {
+    usize::try_from(next::<u64>(input)?).map_err(ReadError::custom)
 }
 
 /// The enclosing types of a value, innermost first.
 #[derive(Clone, Copy)]
-struct Around<'r> {
+struct EnclosingTypes<'r> {
     schema: &'r Schema,
-    outer: Option<&'r Around<'r>>,
+    outer: Option<&'r EnclosingTypes<'r>>,
 }
 
 /// Deserializes one value.
 struct Reader<'r, 'de> {
     schema: &'r Schema,
-    around: Option<&'r Around<'r>>,
+    around: Option<&'r EnclosingTypes<'r>>,
     input: &'r mut Input<'de>,
 }
 
 impl<'r> Reader<'r, '_> {
     /// The type that is meant where one is in itself.
-    fn resolved(mut self) -> Result<Self, Fault> {
+    fn resolved(mut self) -> Result<Self, ReadError> {
         let Schema::Recursive(name) = self.schema else { return Ok(self) };
         while let Some(around) = self.around {
             self.around = around.outer;
@@ -106,7 +106,7 @@ impl<'r> Reader<'r, '_> {
                 return Ok(self);
             }
         }
-        Err(Fault::custom(format_args!("the checkpoint has no schema for `{name}`")))
+        Err(ReadError::custom(format_args!("the checkpoint has no schema for `{name}`")))
     }
 
     /// The one value in a struct that is but a name for it.
@@ -119,9 +119,9 @@ impl<'r> Reader<'r, '_> {
     }
 
     /// A number that `visit` would round.
-    fn refuse_rounding(&self, kind: &str, fits: &[Plain]) -> Result<(), Fault> {
+    fn refuse_rounding(&self, kind: &str, fits: &[Primitive]) -> Result<(), ReadError> {
         match self.schema {
-            Schema::Plain(plain) if !fits.contains(plain) => Err(Fault::custom(format_args!(
+            Schema::Primitive(plain) if !fits.contains(plain) => Err(ReadError::custom(format_args!(
                 "the stored type is {}, which does not fit into {kind}",
                 plain.name()
             ))),
@@ -131,10 +131,10 @@ impl<'r> Reader<'r, '_> {
 }
 
 /// What is left of a sequence or map once its visitor was satisfied must be nothing.
-fn whole<T>(value: T, left: usize) -> Result<T, Fault> {
+fn whole<T>(value: T, left: usize) -> Result<T, ReadError> {
     match left {
         0 => Ok(value),
-        left => Err(Fault::custom(format_args!(
+        left => Err(ReadError::custom(format_args!(
             "the stored value has {left} more elements than the current type"
         ))),
     }
@@ -142,26 +142,26 @@ fn whole<T>(value: T, left: usize) -> Result<T, Fault> {
 
 macro_rules! as_written {
     ($($method:ident)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
             self.deserialize_any(visitor)
         }
     )*};
 }
 
 impl<'de> Deserializer<'de> for Reader<'_, 'de> {
-    type Error = Fault;
+    type Error = ReadError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         let this = self.resolved()?;
         if let Some(schema) = this.unwrapped() {
-            let around = Around { schema: this.schema, outer: this.around };
+            let around = EnclosingTypes { schema: this.schema, outer: this.around };
             return Reader { schema, around: Some(&around), input: this.input }.deserialize_any(visitor);
         }
         let Self { schema, around, input } = this;
-        let around = Around { schema, outer: around };
+        let around = EnclosingTypes { schema, outer: around };
         let around = &around;
         match schema {
-            Schema::Plain(plain) => plain.read(input, visitor),
+            Schema::Primitive(plain) => plain.read(input, visitor),
             Schema::Unit => visitor.visit_unit(),
             Schema::Option(inner) => match next::<u8>(input)? {
                 0 => visitor.visit_none(),
@@ -169,17 +169,17 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
             },
             Schema::Sequence(inner) => {
                 let left = length(input)?;
-                let mut parts = Same { schema: inner, left, around, input };
+                let mut parts = SequenceReader { schema: inner, left, around, input };
                 let value = visitor.visit_seq(&mut parts)?;
                 whole(value, parts.left)
             }
             Schema::Array(inner, length) => {
-                let mut parts = Same { schema: inner, left: *length, around, input };
+                let mut parts = SequenceReader { schema: inner, left: *length, around, input };
                 let value = visitor.visit_seq(&mut parts)?;
                 whole(value, parts.left)
             }
             Schema::Tuple(_, parts) => {
-                let mut parts = Parts { parts: parts.iter(), around, input };
+                let mut parts = TupleElements { parts: parts.iter(), around, input };
                 let value = visitor.visit_seq(&mut parts)?;
                 whole(value, parts.parts.len())
             }
@@ -195,10 +195,10 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
                 whole(value, fields.fields.len())
             }
             Schema::Enum(..) => {
-                Err(Fault::custom("the stored value is an enum, but the current type is not"))
+                Err(ReadError::custom("the stored value is an enum, but the current type is not"))
             }
             Schema::Recursive(_) | Schema::Unclear(..) | Schema::Opaque => {
-                Err(Fault::custom("the checkpoint has no schema for the stored value"))
+                Err(ReadError::custom("the checkpoint has no schema for the stored value"))
             }
         }
     }
@@ -210,26 +210,29 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         deserialize_seq deserialize_map deserialize_identifier
     }
 
-    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
-        self.refuse_rounding("f32", &[Plain::F32, Plain::I8, Plain::I16, Plain::U8, Plain::U16])?;
+    fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
+        self.refuse_rounding(
+            "f32",
+            &[Primitive::F32, Primitive::I8, Primitive::I16, Primitive::U8, Primitive::U16],
+        )?;
         self.deserialize_any(visitor)
     }
 
-    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
-        use Plain::{F32, F64, I8, I16, I32, U8, U16, U32};
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
+        use Primitive::{F32, F64, I8, I16, I32, U8, U16, U32};
         self.refuse_rounding("f64", &[F64, F32, I8, I16, I32, U8, U16, U32])?;
         self.deserialize_any(visitor)
     }
 
     /// What was there always is there still, once it may be missing.
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         match self.schema {
             Schema::Option(_) => self.deserialize_any(visitor),
             _ => visitor.visit_some(self),
         }
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, v: V) -> Result<V::Value, Fault> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, v: V) -> Result<V::Value, ReadError> {
         self.deserialize_any(v)
     }
 
@@ -237,18 +240,18 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, ReadError> {
         let this = self.resolved()?;
         match this.unwrapped() {
             None => visitor.visit_newtype_struct(this),
             Some(schema) => {
-                let around = Around { schema: this.schema, outer: this.around };
+                let around = EnclosingTypes { schema: this.schema, outer: this.around };
                 visitor.visit_newtype_struct(Reader { schema, around: Some(&around), input: this.input })
             }
         }
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, ReadError> {
         self.deserialize_any(visitor)
     }
 
@@ -257,7 +260,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         _: &'static str,
         _: usize,
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, ReadError> {
         self.deserialize_any(visitor)
     }
 
@@ -266,13 +269,13 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, ReadError> {
         // Another struct, all of whose fields can be missing, would take it for one without any.
         if let Schema::Struct(was, known) = self.schema
             && !known.is_empty()
             && !known.iter().any(|(field, _)| fields.contains(&field.as_str()))
         {
-            return Err(Fault::custom(format_args!(
+            return Err(ReadError::custom(format_args!(
                 "`{name}` has none of the fields of the stored type `{was}`"
             )));
         }
@@ -284,15 +287,15 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, ReadError> {
         let Self { schema, around, input } = self.resolved()?;
-        let around = Around { schema, outer: around };
+        let around = EnclosingTypes { schema, outer: around };
         let (name, holds) = match schema {
             Schema::Enum(_, variants) => {
                 let index = next::<u32>(input)? as usize;
                 let variant = variants.get(index);
                 let (name, holds) = variant.ok_or_else(|| {
-                    Fault::custom("the stored value is corrupt: its variant index is out of range")
+                    ReadError::custom("the stored value is corrupt: its variant index is out of range")
                 })?;
                 (name, holds)
             }
@@ -300,20 +303,20 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
                 next::<u32>(input)?;
                 match &**variant {
                     holds @ (Schema::Tuple(name, _) | Schema::Struct(name, _)) => (name, holds),
-                    _ => return Err(Fault::custom("the checkpoint has no schema for the stored value")),
+                    _ => return Err(ReadError::custom("the checkpoint has no schema for the stored value")),
                 }
             }
-            _ => return Err(Fault::custom("the current type is an enum, but the stored value is not")),
+            _ => return Err(ReadError::custom("the current type is an enum, but the stored value is not")),
         };
         visitor.visit_enum(Variant { name, holds, around: &around, input })
     }
 
     /// What nobody asks for is read all the same, to find what comes behind it.
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         let Self { schema, around, input } = self;
         let was_dropping = std::mem::replace(&mut input.is_dropping, true);
         if !was_dropping
-            && let Some(Around { schema: Schema::Struct(_, fields), .. }) = around
+            && let Some(EnclosingTypes { schema: Schema::Struct(_, fields), .. }) = around
             && let Some((name, _)) = fields.iter().find(|(_, field)| std::ptr::eq(field, schema))
             && !input.dropped.contains(name)
         {
@@ -322,7 +325,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         let this = Reader { schema, around, input: &mut *input }.resolved()?;
         let value = match this.schema {
             Schema::Enum(..) => this.deserialize_enum("", &[], visitor),
-            Schema::Unclear(name, _) => Err(Fault::custom(format_args!(
+            Schema::Unclear(name, _) => Err(ReadError::custom(format_args!(
                 "the checkpoint does not say whether `{name}` was a struct or an enum: keep the field until the next checkpoint"
             ))),
             _ => this.deserialize_any(visitor),
@@ -337,17 +340,17 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 }
 
 /// Deserializes a sequence of elements of one type.
-struct Same<'r, 'de> {
+struct SequenceReader<'r, 'de> {
     schema: &'r Schema,
     left: usize,
-    around: &'r Around<'r>,
+    around: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
-impl<'de> SeqAccess<'de> for &mut Same<'_, 'de> {
-    type Error = Fault;
+impl<'de> SeqAccess<'de> for &mut SequenceReader<'_, 'de> {
+    type Error = ReadError;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Fault> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, ReadError> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -362,16 +365,16 @@ impl<'de> SeqAccess<'de> for &mut Same<'_, 'de> {
 }
 
 /// Deserializes a sequence of elements that each have their own type.
-struct Parts<'r, 'de> {
+struct TupleElements<'r, 'de> {
     parts: std::slice::Iter<'r, Schema>,
-    around: &'r Around<'r>,
+    around: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
-impl<'de> SeqAccess<'de> for &mut Parts<'_, 'de> {
-    type Error = Fault;
+impl<'de> SeqAccess<'de> for &mut TupleElements<'_, 'de> {
+    type Error = ReadError;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Fault> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, ReadError> {
         let Some(schema) = self.parts.next() else { return Ok(None) };
         seed.deserialize(Reader { schema, around: Some(self.around), input: &mut *self.input }).map(Some)
     }
@@ -384,14 +387,14 @@ impl<'de> SeqAccess<'de> for &mut Parts<'_, 'de> {
 struct Entries<'r, 'de> {
     entry: &'r (Schema, Schema),
     left: usize,
-    around: &'r Around<'r>,
+    around: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
 impl<'de> MapAccess<'de> for &mut Entries<'_, 'de> {
-    type Error = Fault;
+    type Error = ReadError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Fault> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ReadError> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -400,7 +403,7 @@ impl<'de> MapAccess<'de> for &mut Entries<'_, 'de> {
         seed.deserialize(reader).map(Some)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Fault> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ReadError> {
         seed.deserialize(Reader { schema: &self.entry.1, around: Some(self.around), input: &mut *self.input })
     }
 
@@ -412,23 +415,23 @@ impl<'de> MapAccess<'de> for &mut Entries<'_, 'de> {
 struct Fields<'r, 'de> {
     fields: std::slice::Iter<'r, (String, Schema)>,
     next: Option<&'r (String, Schema)>,
-    around: &'r Around<'r>,
+    around: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
 impl<'de> MapAccess<'de> for &mut Fields<'_, 'de> {
-    type Error = Fault;
+    type Error = ReadError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Fault> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ReadError> {
         self.next = self.fields.next();
         let Some((name, _)) = self.next else { return Ok(None) };
-        let name: StrDeserializer<'_, Fault> = name.as_str().into_deserializer();
+        let name: StrDeserializer<'_, ReadError> = name.as_str().into_deserializer();
         seed.deserialize(name).map(Some)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Fault> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ReadError> {
         let (name, schema) =
-            self.next.ok_or_else(|| Fault::custom("a field's value was requested before its name"))?;
+            self.next.ok_or_else(|| ReadError::custom("a field's value was requested before its name"))?;
         let reader = Reader { schema, around: Some(self.around), input: &mut *self.input };
         seed.deserialize(reader).map_err(|fault| fault.within(name))
     }
@@ -437,7 +440,7 @@ impl<'de> MapAccess<'de> for &mut Fields<'_, 'de> {
 struct Variant<'r, 'de> {
     name: &'r str,
     holds: &'r Schema,
-    around: &'r Around<'r>,
+    around: &'r EnclosingTypes<'r>,
     input: &'r mut Input<'de>,
 }
 
@@ -448,34 +451,34 @@ impl<'r, 'de> Variant<'r, 'de> {
 }
 
 impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
-    type Error = Fault;
+    type Error = ReadError;
     type Variant = Self;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Fault> {
-        let name: StrDeserializer<'_, Fault> = self.name.into_deserializer();
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), ReadError> {
+        let name: StrDeserializer<'_, ReadError> = self.name.into_deserializer();
         Ok((seed.deserialize(name)?, self))
     }
 }
 
 impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
-    type Error = Fault;
+    type Error = ReadError;
 
-    fn unit_variant(self) -> Result<(), Fault> {
+    fn unit_variant(self) -> Result<(), ReadError> {
         match self.holds {
             Schema::Unit => Ok(()),
-            _ => Err(Fault::custom(format_args!(
+            _ => Err(ReadError::custom(format_args!(
                 "the stored variant `{}` has fields, but the current one has none",
                 self.name
             ))),
         }
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Fault> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, ReadError> {
         let name = self.name;
         seed.deserialize(self.reader()).map_err(|fault| fault.within(name))
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, ReadError> {
         let name = self.name;
         self.reader().deserialize_any(visitor).map_err(|fault| fault.within(name))
     }
@@ -484,7 +487,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         self,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, ReadError> {
         let name = self.name;
         self.reader().deserialize_any(visitor).map_err(|fault| fault.within(name))
     }

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Plain, Schema, parse};
+use super::{Primitive, Schema, parse};
 use crate::state::fingerprint::{fingerprint, schema};
 
 fn read<T: serde::de::DeserializeOwned>(schema: &Schema, bytes: &[u8]) -> Result<T, String> {
@@ -132,7 +132,10 @@ fn what_does_not_fit_is_refused_and_named() {
     let bytes = postcard::to_allocvec(&(700u32, 0.1f64)).expect("plain values");
     let schema = Schema::Struct(
         "Old".into(),
-        vec![("id".into(), Schema::Plain(Plain::U32)), ("share".into(), Schema::Plain(Plain::F64))],
+        vec![
+            ("id".into(), Schema::Primitive(Primitive::U32)),
+            ("share".into(), Schema::Primitive(Primitive::F64)),
+        ],
     );
     assert_eq!(read::<Needs>(&schema, &bytes).expect_err("refused"), "missing field `count`");
     let text = read::<Text>(&schema, &bytes).expect_err("refused");
@@ -169,7 +172,7 @@ fn a_field_with_several_names_has_its_own_in_the_schema() {
     };
     let names: Vec<&str> = fields.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names, ["number", "text", "last"]);
-    assert_eq!(fields[1].1, Schema::Plain(Plain::Text));
+    assert_eq!(fields[1].1, Schema::Primitive(Primitive::Text));
 }
 
 #[test]

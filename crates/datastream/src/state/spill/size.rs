@@ -10,14 +10,14 @@ use serde::ser::{self, Serialize};
 use streamkeeper_dataflow::key_group::hash_i64;
 
 /// The sample sizes: elements per collection, and keys per store.
-const ELEMENTS: usize = 4;
-const KEYS: usize = 256;
+const SAMPLE_ELEMENTS: usize = 4;
+const SAMPLE_KEYS: usize = 256;
 
 /// The maximum depth to which nested collections are sampled.
-const DEPTH: u32 = 6;
+const MAX_DEPTH: u32 = 6;
 
 /// The allocator's overhead per allocation.
-const OVERHEAD: usize = 16;
+const ALLOCATION_OVERHEAD: usize = 16;
 
 /// The seed that selects the sampled keys.
 #[derive(Debug, Clone, Copy)]
@@ -26,7 +26,7 @@ pub(crate) struct Sample(pub(super) u64);
 impl Sample {
     /// About the sum of `bytes` over `0..len`.
     pub(crate) fn sum(self, len: usize, bytes: impl Fn(usize) -> usize) -> usize {
-        let step = len.div_ceil(KEYS).max(1);
+        let step = len.div_ceil(SAMPLE_KEYS).max(1);
         let first = hash_i64(self.0.cast_signed()) as usize % step;
         (first..len).step_by(step).map(bytes).sum::<usize>() * step
     }
@@ -53,18 +53,18 @@ type Counted<T = ()> = Result<T, std::fmt::Error>;
 
 impl Counter {
     fn piece(&mut self, bytes: usize) -> Counted {
-        self.bytes += if bytes == 0 { 0 } else { bytes + OVERHEAD };
+        self.bytes += if bytes == 0 { 0 } else { bytes + ALLOCATION_OVERHEAD };
         Ok(())
     }
 
     /// An element of a collection. That has room for half as many more, as one has that grows.
     fn element<T: Serialize + ?Sized>(&self, size: usize, value: &T) -> usize {
-        size * 3 / 2 + if self.depth < DEPTH { within(value, self.depth + 1) } else { 0 }
+        size * 3 / 2 + if self.depth < MAX_DEPTH { within(value, self.depth + 1) } else { 0 }
     }
 
     fn collection<I: Iterator>(&mut self, elements: I, bytes: impl Fn(&Self, I::Item) -> usize) -> Counted {
         let len = elements.size_hint().0;
-        let first = elements.take(if len == 0 { usize::MAX } else { ELEMENTS });
+        let first = elements.take(if len == 0 { usize::MAX } else { SAMPLE_ELEMENTS });
         let (seen, sum) = first.fold((0, 0), |(seen, sum), element| (seen + 1, sum + bytes(self, element)));
         self.piece(sum * len.max(seen) / seen.max(1))
     }
@@ -81,7 +81,7 @@ fn inline_bytes<T: Serialize + ?Sized>(value: &T) -> usize {
 const INLINE: u32 = u32::MAX;
 
 /// The inline size of a `String` or `Vec`.
-const HANDLE: usize = 3 * size_of::<usize>();
+const VEC_HEADER_BYTES: usize = 3 * size_of::<usize>();
 
 macro_rules! plain {
     ($($method:ident: $t:ty),*) => {$(
@@ -181,7 +181,7 @@ impl ser::Serializer for &mut Counter {
 
 impl Counter {
     fn handle(&mut self) -> Counted {
-        self.bytes += HANDLE;
+        self.bytes += VEC_HEADER_BYTES;
         Ok(())
     }
 

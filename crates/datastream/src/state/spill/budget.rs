@@ -14,16 +14,16 @@ use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::spill::memory::MemoryShare;
 use streamkeeper_dataflow::spill::{RETRY_INTERVAL, place};
 
-use super::{Disk, KEYS_AT_ONCE, Sample};
+use super::{MAX_LOAD_KEYS, Sample, SpillStore};
 
 /// After a spill that freed little memory, the next one waits this many times its duration.
-const REST: u32 = 8;
+const BACKOFF_FACTOR: u32 = 8;
 
 /// Heap use is sampled again after this many records, or after one record per key if that is fewer.
-const MEASURE_AFTER: usize = 4096;
+const SAMPLE_INTERVAL_RECORDS: usize = 4096;
 
 /// Reports the memory use of a keyed store.
-pub(crate) trait Measured {
+pub(crate) trait MemoryUsage {
     /// How many keys there are.
     fn keys(&self) -> usize;
 
@@ -35,14 +35,14 @@ pub(crate) trait Measured {
 }
 
 /// The keys of a batch.
-pub(crate) struct Wanted {
+pub(crate) struct BatchKeys {
     max_parallelism: u16,
     records: usize,
     places: Vec<u64>,
     missing: Vec<u64>,
 }
 
-impl Wanted {
+impl BatchKeys {
     /// A key with this hash is needed, which is in memory or not.
     #[inline]
     pub(crate) fn push(&mut self, hash: u64, is_in_memory: bool) {
@@ -61,12 +61,12 @@ impl Wanted {
 
 /// An approximate bit set of the keys used since the last eviction.
 #[derive(Default)]
-struct Recent {
+struct RecentKeys {
     words: Vec<u64>,
     count: usize,
 }
 
-impl Recent {
+impl RecentKeys {
     fn for_keys(keys: usize) -> Self {
         Self { words: vec![0; keys.div_ceil(8).next_power_of_two()], count: 0 }
     }
@@ -90,10 +90,10 @@ impl Recent {
 }
 
 /// Decides which keys one spill evicts.
-pub(crate) struct Choice {
+pub(crate) struct EvictionPlan {
     max_parallelism: u16,
     wanted: HashSet<u64>,
-    recent: Recent,
+    recent: RecentKeys,
     /// How many of 2^32 keys stay: of those that were not used of late, and of the others.
     stay: [u64; 2],
     round: u64,
@@ -102,10 +102,10 @@ pub(crate) struct Choice {
     directory: PathBuf,
 }
 
-impl Choice {
+impl EvictionPlan {
     /// A place for the keys that leave.
-    pub(crate) fn disk(&self) -> Disk {
-        Disk::new(&self.directory)
+    pub(crate) fn disk(&self) -> SpillStore {
+        SpillStore::new(&self.directory)
     }
 
     /// The place of a key with this hash, if it leaves. Keys of one place leave together.
@@ -118,10 +118,10 @@ impl Choice {
 }
 
 /// One store's share of the state memory.
-pub(crate) struct Room {
+pub(crate) struct MemoryBudget {
     share: MemoryShare,
     max_parallelism: u16,
-    recent: Recent,
+    recent: RecentKeys,
     /// What a key and its values had on the heap when that was looked at last, and how many records have come since.
     heap_per_key: usize,
     unmeasured: usize,
@@ -134,12 +134,12 @@ pub(crate) struct Room {
     rests_until: Option<Instant>,
 }
 
-impl Room {
+impl MemoryBudget {
     pub(crate) fn new(context: &OperatorContext) -> Self {
         Self {
             share: MemoryShare::new(context.memory.clone()),
             max_parallelism: context.max_parallelism,
-            recent: Recent::default(),
+            recent: RecentKeys::default(),
             heap_per_key: 0,
             unmeasured: 0,
             round: 0,
@@ -150,24 +150,24 @@ impl Room {
     }
 
     /// For the keys of so many records.
-    pub(crate) fn wanted(&self, records: usize) -> Wanted {
-        Wanted { max_parallelism: self.max_parallelism, records, places: Vec::new(), missing: Vec::new() }
+    pub(crate) fn wanted(&self, records: usize) -> BatchKeys {
+        BatchKeys { max_parallelism: self.max_parallelism, records, places: Vec::new(), missing: Vec::new() }
     }
 
     /// So many keys that they take a small part of the memory.
-    pub(super) fn keys_at_once(&self) -> usize {
-        (self.share.part() / 8 / self.heap_per_key.max(64)).clamp(4, KEYS_AT_ONCE)
+    pub(super) fn max_load_keys(&self) -> usize {
+        (self.share.part() / 8 / self.heap_per_key.max(64)).clamp(4, MAX_LOAD_KEYS)
     }
 
     /// Counts what `hot` needs with so many `records` more, beside what is needed `for_disk`. True: it matters which keys are used.
     pub(crate) fn is_tight(
         &mut self,
-        hot: &dyn Measured,
+        hot: &dyn MemoryUsage,
         for_disk: usize,
         records: usize,
     ) -> OperatorResult<bool> {
         let keys = hot.keys();
-        if keys > 0 && self.unmeasured >= keys.min(MEASURE_AFTER) {
+        if keys > 0 && self.unmeasured >= keys.min(SAMPLE_INTERVAL_RECORDS) {
             self.round += 1;
             (self.heap_per_key, self.unmeasured) = (hot.heap_bytes(Sample(self.round)) / keys, 0);
         }
@@ -183,41 +183,41 @@ impl Room {
     }
 
     /// No keys leave: fails if the memory of the process is nearly gone.
-    fn check_growth(&self, hot: &dyn Measured, records: usize) -> OperatorResult<()> {
+    fn check_growth(&self, hot: &dyn MemoryUsage, records: usize) -> OperatorResult<()> {
         self.share.check_growth(hot.bytes(records).saturating_sub(hot.bytes(0)))
     }
 
     /// With room for the copy that a checkpoint takes of what is in memory.
-    fn needs(&self, hot: &dyn Measured, more: usize) -> usize {
+    fn needs(&self, hot: &dyn MemoryUsage, more: usize) -> usize {
         let heap = self.heap_per_key * hot.keys();
         let own = self.for_disk + self.recent.words.len() * size_of::<u64>();
         hot.bytes(more) + heap + (hot.bytes(0) + heap) / 2 + own
     }
 
-    /// Has keys leave, if there was no room when [`Room::is_tight`] counted. `put_away` says whether the disk has taken them.
-    pub(crate) fn make<H: Measured>(
+    /// Has keys leave, if there was no room when [`MemoryBudget::is_tight`] counted. `put_away` says whether the disk has taken them.
+    pub(crate) fn make<H: MemoryUsage>(
         &mut self,
         hot: &mut H,
-        wanted: &Wanted,
-        put_away: impl FnOnce(&mut H, &Choice) -> OperatorResult<bool>,
+        wanted: &BatchKeys,
+        spill: impl FnOnce(&mut H, &EvictionPlan) -> OperatorResult<bool>,
     ) -> OperatorResult<()> {
         let Some(choice) = self.choose(hot, wanted) else { return self.check_growth(hot, wanted.records) };
         let (begun, keys) = (Instant::now(), hot.keys());
-        let is_done = put_away(hot, &choice)?;
+        let is_done = spill(hot, &choice)?;
         let has_left = keys.saturating_sub(hot.keys());
         self.is_too_large = self.share.is_too_large(self.needs(hot, wanted.records));
         if !is_done {
             self.rests_until = Some(Instant::now() + RETRY_INTERVAL);
         } else if self.is_too_large && has_left <= keys / 8 {
-            self.rests_until = Some(Instant::now() + REST * begun.elapsed());
+            self.rests_until = Some(Instant::now() + BACKOFF_FACTOR * begun.elapsed());
         }
         Ok(())
     }
 
-    fn choose(&mut self, hot: &dyn Measured, wanted: &Wanted) -> Option<Choice> {
+    fn choose(&mut self, hot: &dyn MemoryUsage, wanted: &BatchKeys) -> Option<EvictionPlan> {
         let keys = hot.keys();
         if self.recent.words.len() * 16 <= keys {
-            self.recent = Recent::for_keys(2 * keys);
+            self.recent = RecentKeys::for_keys(2 * keys);
         }
         wanted.places.iter().for_each(|place| self.recent.add(*place));
         // Most of it may be what finds the keys that have left.
@@ -227,13 +227,13 @@ impl Room {
             return None;
         }
         if self.for_disk == 0 {
-            self.tell_of_disk();
+            self.warn_about_spilling();
         }
-        let recent = std::mem::replace(&mut self.recent, Recent::for_keys(keys));
+        let recent = std::mem::replace(&mut self.recent, RecentKeys::for_keys(keys));
         let (half, used) = (keys / 2, recent.count.min(keys));
         let part = |some: usize, all: usize| ((some as u64) << 32) / all.max(1) as u64;
         self.round += 1;
-        Some(Choice {
+        Some(EvictionPlan {
             max_parallelism: self.max_parallelism,
             wanted: wanted.places.iter().copied().collect(),
             recent,
@@ -244,7 +244,7 @@ impl Room {
         })
     }
 
-    fn tell_of_disk(&self) {
+    fn warn_about_spilling(&self) {
         let memory = self.share.memory();
         let (limit, directory) = (memory.limit() >> 20, memory.directory().display());
         notice::warn(format_args!(
@@ -265,7 +265,7 @@ mod tests {
 
     struct Keys(usize);
 
-    impl Measured for Keys {
+    impl MemoryUsage for Keys {
         fn keys(&self) -> usize {
             self.0
         }
@@ -282,7 +282,8 @@ mod tests {
     #[test]
     fn half_of_the_keys_leave_and_none_that_was_used_of_late() {
         let memory = Arc::new(StateMemory::new(1_600_000, "/nowhere"));
-        let mut room = Room::new(&OperatorContext { memory, ..OperatorContext::detached("op", 0, 1) });
+        let mut room =
+            MemoryBudget::new(&OperatorContext { memory, ..OperatorContext::detached("op", 0, 1) });
         let mut batch = |keys: usize, used: std::ops::Range<i64>| {
             assert_eq!(room.is_tight(&Keys(keys), 0, 100), Ok(true));
             let mut wanted = room.wanted(100);

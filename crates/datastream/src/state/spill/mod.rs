@@ -1,7 +1,7 @@
 //! Spilling: keys that do not fit in memory move to local disk, and are reloaded for their next record or
 //! timer.
 //!
-//! A keyed store reports its size through [`Measured`], and moves entries out and in through [`Hot`].
+//! A keyed store reports its size through [`MemoryUsage`], and moves entries out and in through [`Spillable`].
 //!
 //! Invariants: a key's data is either entirely in memory or entirely on disk. While all keys fit, the only
 //! cost is counting bytes once per batch.
@@ -11,64 +11,70 @@
 //! - [`disk`]: the spilled entries
 //! - [`timer_index`]: when timers need a spilled key
 
+mod budget;
 mod disk;
-mod due;
-mod room;
 mod size;
+mod timer_index;
 
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::time::Timestamp;
 
-pub(crate) use self::disk::{Disk, Hot, Leaving, Saved, Unexpired, decode, decode_key, entry_of};
-pub(crate) use self::room::{Choice, Measured, Room, Wanted};
+pub(crate) use self::budget::{BatchKeys, EvictionPlan, MemoryBudget, MemoryUsage};
+pub(crate) use self::disk::{
+    CheckpointWriter, ExpiryFilter, SpillBatch, SpillStore, Spillable, decode, decode_key, entry_of,
+};
 pub(crate) use self::size::{Sample, heap_bytes};
 use super::TimeDomain;
 
 /// The maximum number of keys loaded at once from a checkpoint or for timers, where no batch sets a limit.
-pub(crate) const KEYS_AT_ONCE: usize = 4096;
+pub(crate) const MAX_LOAD_KEYS: usize = 4096;
 
 /// The memory budget and the spilled keys of one store.
-pub(crate) struct Cold {
-    room: Room,
-    pub(crate) disk: Disk,
+pub(crate) struct Spiller {
+    budget: MemoryBudget,
+    pub(crate) disk: SpillStore,
 }
 
-impl Cold {
+impl Spiller {
     pub(crate) fn new(context: &OperatorContext) -> Self {
-        Self { room: Room::new(context), disk: Disk::new(context.memory.directory()) }
+        Self { budget: MemoryBudget::new(context), disk: SpillStore::new(context.memory.directory()) }
     }
 
     /// Makes room for a batch of so many `records`, and brings back their keys. `keys` says which these are, if that matters.
-    pub(crate) fn prepare<H: Measured + Hot>(
+    pub(crate) fn prepare<H: MemoryUsage + Spillable>(
         &mut self,
         hot: &mut H,
         records: usize,
-        keys: impl FnOnce(&H, &mut Wanted),
+        keys: impl FnOnce(&H, &mut BatchKeys),
     ) -> OperatorResult<()> {
-        if !self.room.is_tight(hot, self.disk.bytes(), records)? && self.disk.is_empty() {
+        if !self.budget.is_tight(hot, self.disk.bytes(), records)? && self.disk.is_empty() {
             return Ok(());
         }
-        let mut wanted = self.room.wanted(records);
+        let mut wanted = self.budget.wanted(records);
         keys(hot, &mut wanted);
         let disk = &mut self.disk;
-        self.room.make(hot, &wanted, |hot, choice| disk.put_away(hot, choice, 1))?;
+        self.budget.make(hot, &wanted, |hot, choice| disk.spill(hot, choice, 1))?;
         disk.fetch(hot, wanted.into_missing())
     }
 
     /// So many keys that they take a small part of the memory.
-    pub(crate) fn keys_at_once(&self) -> usize {
-        self.room.keys_at_once()
+    pub(crate) fn max_load_keys(&self) -> usize {
+        self.budget.max_load_keys()
     }
 
     /// Makes room for so many keys, none of which is on disk.
-    pub(crate) fn make_room<H: Measured + Hot>(&mut self, hot: &mut H, keys: usize) -> OperatorResult<()> {
+    pub(crate) fn reserve<H: MemoryUsage + Spillable>(
+        &mut self,
+        hot: &mut H,
+        keys: usize,
+    ) -> OperatorResult<()> {
         self.prepare(hot, keys, |_, _| ())
     }
 
     /// Brings back keys until the earliest timer of a clock is in memory, if it is due at `now`. `first` tells of those in memory.
     #[inline]
-    pub(crate) fn wake<H: Measured + Hot>(
+    pub(crate) fn wake<H: MemoryUsage + Spillable>(
         &mut self,
         hot: &mut H,
         domain: TimeDomain,
@@ -80,8 +86,8 @@ impl Cold {
             .next_due(domain)
             .is_some_and(|due| due <= now && first(hot).is_none_or(|first| due < first))
         {
-            let keys = self.disk.count_due(domain, now).min(self.room.keys_at_once());
-            self.make_room(hot, keys)?;
+            let keys = self.disk.count_due(domain, now).min(self.budget.max_load_keys());
+            self.reserve(hot, keys)?;
             self.disk.wake(hot, domain, now, keys)?;
         }
         Ok(())

@@ -15,15 +15,15 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::Choice;
-use super::due::{Due, Entry};
+use super::EvictionPlan;
+use super::timer_index::{Entry, TimerIndex};
 use crate::state::TimeDomain;
 use crate::state::frames::Frames;
 
 /// Keyed state whose keys can be spilled and reloaded. It consists of numbered states.
-pub(crate) trait Hot {
+pub(crate) trait Spillable {
     /// Gives the entries and the timers of the keys that leave. They stay for now.
-    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()>;
+    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()>;
 
     /// Keeps the keys whose hash `keep` holds for, and gives back the memory of the others.
     fn retain(&mut self, keep: &dyn Fn(u64) -> bool);
@@ -34,13 +34,13 @@ pub(crate) trait Hot {
 
 /// The serialized entries and timers of the keys that are being spilled.
 #[derive(Default)]
-pub(crate) struct Leaving {
+pub(crate) struct SpillBatch {
     bytes: Vec<u8>,
     rows: Vec<(u64, Range<usize>)>,
     due: [Vec<Entry>; 2],
 }
 
-impl Leaving {
+impl SpillBatch {
     /// Adds an entry of a state, which nobody needs from `end` on, for the key of a place.
     pub(crate) fn push(
         &mut self,
@@ -88,31 +88,31 @@ fn unreadable<T>(error: CodecError) -> OperatorError {
 }
 
 /// Removes the expired parts of an entry. Returns `None` if all of it has expired.
-pub(crate) type Unexpired = Box<dyn Fn(&[u8]) -> OperatorResult<Option<Vec<u8>>> + Send>;
+pub(crate) type ExpiryFilter = Box<dyn Fn(&[u8]) -> OperatorResult<Option<Vec<u8>>> + Send>;
 
 /// Writes the spilled entries of one state to a checkpoint.
-pub(crate) struct Saved {
+pub(crate) struct CheckpointWriter {
     pub(crate) frames: Frames,
     /// Where they have a time to live.
-    pub(crate) unexpired: Option<Unexpired>,
+    pub(crate) unexpired: Option<ExpiryFilter>,
 }
 
-impl From<Frames> for Saved {
+impl From<Frames> for CheckpointWriter {
     fn from(frames: Frames) -> Self {
         Self { frames, unexpired: None }
     }
 }
 
 /// The spilled keys of one store.
-pub(crate) struct Disk {
+pub(crate) struct SpillStore {
     rows: Spilled,
     /// By clock.
-    due: [Due; 2],
+    due: [TimerIndex; 2],
 }
 
-impl Disk {
+impl SpillStore {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { rows: Spilled::new(directory, true), due: [(), ()].map(|()| Due::new(directory)) }
+        Self { rows: Spilled::new(directory, true), due: [(), ()].map(|()| TimerIndex::new(directory)) }
     }
 
     #[inline]
@@ -122,18 +122,18 @@ impl Disk {
 
     /// Memory for finding the keys, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.rows.bytes() + self.due.iter().map(Due::bytes).sum::<usize>()
+        self.rows.bytes() + self.due.iter().map(TimerIndex::bytes).sum::<usize>()
     }
 
     /// Takes the keys that were chosen. False: they stay in memory, and it was said why. The store has so many `disks`.
-    pub(crate) fn put_away(
+    pub(crate) fn spill(
         &mut self,
-        hot: &mut dyn Hot,
-        choice: &Choice,
+        hot: &mut dyn Spillable,
+        choice: &EvictionPlan,
         disks: usize,
     ) -> OperatorResult<bool> {
         let added = self.add(hot, choice, choice.memory / disks);
-        self.due.iter_mut().try_for_each(Due::settle)?;
+        self.due.iter_mut().try_for_each(TimerIndex::settle)?;
         match added {
             Ok(()) => hot.retain(&|hash| choice.leaves(hash).is_none()),
             // There may be room in memory still.
@@ -146,10 +146,10 @@ impl Disk {
         Ok(true)
     }
 
-    fn add(&mut self, hot: &dyn Hot, choice: &Choice, memory: usize) -> OperatorResult<()> {
-        let mut leaving = Leaving::default();
+    fn add(&mut self, hot: &dyn Spillable, choice: &EvictionPlan, memory: usize) -> OperatorResult<()> {
+        let mut leaving = SpillBatch::default();
         hot.write(choice, &mut leaving)?;
-        let Leaving { bytes, mut rows, due } = leaving;
+        let SpillBatch { bytes, mut rows, due } = leaving;
         for (all, mut entries) in self.due.iter_mut().zip(due) {
             // A key's other timers come back with its first.
             entries.sort_unstable_by_key(|(time, place)| (*place, *time));
@@ -166,7 +166,7 @@ impl Disk {
     }
 
     /// Brings back the keys of some places.
-    pub(crate) fn fetch(&mut self, hot: &mut dyn Hot, mut places: Vec<u64>) -> OperatorResult<()> {
+    pub(crate) fn fetch(&mut self, hot: &mut dyn Spillable, mut places: Vec<u64>) -> OperatorResult<()> {
         if self.is_empty() || places.is_empty() {
             return Ok(());
         }
@@ -182,7 +182,7 @@ impl Disk {
     }
 
     /// Brings back the next few keys, whichever they are.
-    pub(crate) fn fetch_first(&mut self, hot: &mut dyn Hot) -> OperatorResult<()> {
+    pub(crate) fn fetch_first(&mut self, hot: &mut dyn Spillable) -> OperatorResult<()> {
         let mut read = Ok(());
         self.rows.take_before(u64::MAX, |row| {
             if read.is_ok() {
@@ -206,7 +206,7 @@ impl Disk {
     /// Brings back the first `keys` of which a timer is due by `now`.
     pub(super) fn wake(
         &mut self,
-        hot: &mut dyn Hot,
+        hot: &mut dyn Spillable,
         domain: TimeDomain,
         now: Timestamp,
         keys: usize,
@@ -231,7 +231,7 @@ impl Disk {
     }
 
     /// Captures the entries for a checkpoint, which has the states by their numbers as `states` say.
-    pub(crate) fn capture(&self, mut states: Vec<Saved>) -> SnapshotFn {
+    pub(crate) fn capture(&self, mut states: Vec<CheckpointWriter>) -> SnapshotFn {
         let rows = self.rows();
         Box::new(move |writer| {
             if rows.is_empty() || !writer.takes_keyed() {
@@ -242,7 +242,7 @@ impl Disk {
                 let unknown = || {
                     OperatorError::recoverable("a spill file is corrupt: a row refers to an unknown state")
                 };
-                let Saved { frames, unexpired } = states.get_mut(state).ok_or_else(unknown)?;
+                let CheckpointWriter { frames, unexpired } = states.get_mut(state).ok_or_else(unknown)?;
                 match unexpired.as_ref().map(|unexpired| unexpired(entry)).transpose()? {
                     None => frames.push_bytes(writer, key_group_of(place), entry),
                     Some(Some(entry)) => frames.push_bytes(writer, key_group_of(place), &entry),

@@ -10,10 +10,12 @@ use streamkeeper_dataflow::state::SnapshotFn;
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-use super::cold::{Choice, Hot, Leaving, Measured, Sample, Saved, decode, heap_bytes};
 use super::frames::{Frames, by_key_group};
 use super::layout::Layout;
 use super::slots::Keys;
+use super::spill::{
+    CheckpointWriter, EvictionPlan, MemoryUsage, Sample, SpillBatch, Spillable, decode, heap_bytes,
+};
 use super::table::AnyTable;
 use super::timers::{TimeDomain, Timers};
 use crate::key::Key;
@@ -22,7 +24,7 @@ use crate::key::Key;
 pub(super) const FIRST_STATE: usize = TimeDomain::BOTH.len();
 
 /// A user-declared state.
-pub(super) struct Named<K> {
+pub(super) struct NamedState<K> {
     pub(super) name: String,
     pub(super) layout: Layout,
     pub(super) table: Rc<dyn AnyTable<K>>,
@@ -30,25 +32,25 @@ pub(super) struct Named<K> {
     pub(super) is_declared: bool,
 }
 
-impl<K> Named<K> {
+impl<K> NamedState<K> {
     fn frames(&self) -> Frames {
         Frames::lists(&self.name, self.layout.text())
     }
 }
 
 /// The keys, state values and timers that are in memory.
-pub(super) struct Held<K> {
+pub(super) struct ResidentState<K> {
     pub(super) keys: Keys<K>,
-    pub(super) states: Vec<Named<K>>,
+    pub(super) states: Vec<NamedState<K>>,
     pub(super) timers: Timers<K>,
 }
 
-impl<K: Key> Held<K> {
+impl<K: Key> ResidentState<K> {
     /// Captures all of it.
     pub(super) fn snapshot(&self) -> SnapshotFn {
         let (keys, max_parallelism): (Vec<_>, _) =
             (self.keys.iter().cloned().collect(), self.keys.max_parallelism);
-        let capture = |state: &Named<K>| (state.layout.clone(), state.frames(), state.table.capture());
+        let capture = |state: &NamedState<K>| (state.layout.clone(), state.frames(), state.table.capture());
         let (states, timers): (Vec<_>, _) =
             (self.states.iter().map(capture).collect(), self.timers.snapshot());
         Box::new(move |writer| {
@@ -66,16 +68,16 @@ impl<K: Key> Held<K> {
     }
 
     /// How a checkpoint has the entries that are on disk, by the numbers of their states.
-    pub(super) fn saved(&self) -> Vec<Saved> {
+    pub(super) fn saved(&self) -> Vec<CheckpointWriter> {
         let states = self
             .states
             .iter()
-            .map(|state| Saved { frames: state.frames(), unexpired: state.table.unexpired() });
+            .map(|state| CheckpointWriter { frames: state.frames(), unexpired: state.table.unexpired() });
         TimeDomain::BOTH.into_iter().map(|domain| domain.frames().into()).chain(states).collect()
     }
 }
 
-impl<K: Key> Measured for Held<K> {
+impl<K: Key> MemoryUsage for ResidentState<K> {
     fn keys(&self) -> usize {
         // A key with timers and nothing else has no slot.
         self.keys.len().max(self.timers.len())
@@ -99,8 +101,8 @@ impl<K: Key> Measured for Held<K> {
     }
 }
 
-impl<K: Key> Hot for Held<K> {
-    fn write(&self, choice: &Choice, leaving: &mut Leaving) -> OperatorResult<()> {
+impl<K: Key> Spillable for ResidentState<K> {
+    fn write(&self, choice: &EvictionPlan, leaving: &mut SpillBatch) -> OperatorResult<()> {
         let codecs: Vec<&Codec> = self.states.iter().map(|state| state.table.codec()).collect();
         for (key, slot) in self.keys.iter() {
             let Some(place) = choice.leaves(key.key_hash()) else { continue };

@@ -1,7 +1,7 @@
 //! An index of the timers of spilled keys, ordered by time.
 //!
 //! Invariants: each spilled key with timers has an entry for its earliest timer. Stale entries may remain,
-//! and only reload a key early. The earliest entries are in memory, and after [`Due::settle`] the in-memory
+//! and only reload a key early. The earliest entries are in memory, and after [`TimerIndex::settle`] the in-memory
 //! part is empty only if the whole index is.
 
 use std::collections::VecDeque;
@@ -12,13 +12,13 @@ use streamkeeper_dataflow::spill::Spilled;
 use streamkeeper_dataflow::time::Timestamp;
 
 /// Adding entries never grows the in-memory part beyond this.
-const MOST_IN_MEMORY: usize = 1 << 16;
+const MAX_IN_MEMORY: usize = 1 << 16;
 
 /// A timer's time, and its key's spill address (`spill::place`).
 pub(super) type Entry = (Timestamp, u64);
 
 /// The spill addresses of keys, ordered by timer.
-pub(super) struct Due {
+pub(super) struct TimerIndex {
     first: VecDeque<Entry>,
     rest: Spilled,
 }
@@ -28,7 +28,7 @@ fn number(time: Timestamp) -> u64 {
     (time.cast_unsigned() ^ 1 << 63).saturating_sub(1)
 }
 
-impl Due {
+impl TimerIndex {
     pub(super) fn new(directory: &Path) -> Self {
         Self { first: VecDeque::new(), rest: Spilled::new(directory, false) }
     }
@@ -48,7 +48,7 @@ impl Due {
         let last = self.first.back().map_or(Timestamp::MIN, |(time, _)| *time);
         let (mut early, mut later): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|(time, _)| *time < last);
-        let all_go = !early.is_empty() && self.first.len() + early.len() > MOST_IN_MEMORY;
+        let all_go = !early.is_empty() && self.first.len() + early.len() > MAX_IN_MEMORY;
         if all_go {
             later.extend(early.drain(..).chain(self.first.iter().copied()));
         }
@@ -107,14 +107,14 @@ mod tests {
     #[test]
     fn places_come_in_the_order_of_time_however_they_were_added() {
         let directory = tempfile::tempdir().expect("a directory");
-        let mut due = Due::new(directory.path());
+        let mut due = TimerIndex::new(directory.path());
         let mut all = vec![(Timestamp::MAX, 1), (Timestamp::MIN, 2)];
         // Each is before all that there are, and the second has no room in memory.
         let rounds = [all.clone(), (0..70_000).map(|n| (n, n as u64 + 10)).collect(), vec![(-5, 3)]];
         all.extend(rounds[1..].concat());
         for entries in rounds {
             due.add(entries).and_then(|()| due.settle()).expect("there is room");
-            assert!(due.first.len() <= MOST_IN_MEMORY);
+            assert!(due.first.len() <= MAX_IN_MEMORY);
         }
         all.sort_unstable();
         let mut places = Vec::new();
