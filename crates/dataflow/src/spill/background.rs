@@ -2,12 +2,13 @@
 
 use std::io;
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// The pending result of a detached thread. A joinable thread would keep its stack until it is joined, and an idle pane collects its merge late.
 #[derive(Debug)]
 pub(super) struct Background<T> {
-    result: Receiver<T>,
+    /// Never locked: the mutex only keeps the public types that contain this one `Sync`.
+    result: Mutex<Receiver<T>>,
     running: Weak<()>,
 }
 
@@ -22,7 +23,7 @@ pub(super) fn spawn<T: Send + 'static>(
         // The receiver is gone if the work was abandoned.
         let _ = sender.send(work());
     })?;
-    Ok(Background { result, running })
+    Ok(Background { result: Mutex::new(result), running })
 }
 
 impl<T> Background<T> {
@@ -33,6 +34,7 @@ impl<T> Background<T> {
 
     /// Waits for the result. Fails if the thread panicked.
     pub(super) fn wait(self) -> io::Result<T> {
-        self.result.recv().map_err(|_| io::Error::other("the merge thread panicked"))
+        let result = self.result.into_inner().unwrap_or_else(PoisonError::into_inner);
+        result.recv().map_err(|_| io::Error::other("the merge thread panicked"))
     }
 }
