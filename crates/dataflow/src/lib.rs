@@ -36,6 +36,8 @@ pub mod in_flight;
 pub mod interrupt;
 pub mod job;
 pub mod key_group;
+#[doc(hidden)]
+pub mod keyed_state;
 pub mod live_config;
 mod mailbox;
 pub mod metrics;
@@ -63,5 +65,7 @@ pub mod state;
 pub mod store;
 pub mod task;
 pub mod time;
+#[doc(hidden)]
+pub mod timers;
 
 pub use error::{Error, OperatorError, OperatorResult};
