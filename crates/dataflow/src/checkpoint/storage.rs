@@ -488,6 +488,30 @@ impl CheckpointStorage {
         checkpoints.iter().for_each(|checkpoint| self.delete_but(*checkpoint, &needed, with_claimed));
     }
 
+    /// Deletes a checkpoint and the savepoint that it has claimed. Files that other checkpoints share remain.
+    #[deprecated(note = "use `delete_but_for`")]
+    #[doc(hidden)]
+    pub fn delete(&self, checkpoint: CheckpointId) {
+        self.delete_unshared(checkpoint, true);
+    }
+
+    /// Deletes a checkpoint, but not the savepoint that it has claimed or files that other checkpoints share.
+    #[deprecated(note = "use `delete_but_for`")]
+    #[doc(hidden)]
+    pub fn delete_objects(&self, checkpoint: CheckpointId) {
+        self.delete_unshared(checkpoint, false);
+    }
+
+    fn delete_unshared(&self, checkpoint: CheckpointId, with_claimed: bool) {
+        match self.checkpoint_ids() {
+            Ok(all) => {
+                let others = all.into_iter().filter(|other| *other != checkpoint);
+                self.delete_but_for(&[checkpoint], others, with_claimed);
+            }
+            Err(error) => tracing::warn!(checkpoint, "cannot delete the checkpoint: {error}"),
+        }
+    }
+
     /// The numbers of all `chk-N` directories of the lineage, including those without a manifest.
     pub(super) fn checkpoint_ids(&self) -> Result<BTreeSet<CheckpointId>, Error> {
         let found = self.runtime.block_on(self.store.list_with_delimiter(Some(&self.path(""))));

@@ -236,6 +236,10 @@ fn files_of_earlier_checkpoints_stay_while_others_name_them() {
     take(4, 0, 3 << 20);
     storage.delete_but_for(&[3], [4].into_iter(), true);
     assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "nobody needs the others");
+    take(5, 4, 10);
+    #[expect(deprecated, reason = "released programs call it")]
+    storage.delete(5);
+    assert_eq!(files(), ["chk-4/_metadata", "chk-4/state-w"], "the shared file remains");
     storage.delete_one(4).expect("it is there");
     assert!(!directory.path().join("l").exists());
 }
