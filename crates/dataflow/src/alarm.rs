@@ -1,11 +1,12 @@
-//! When an operator's next timer is due, though the wall clock may be set meanwhile.
+//! Tracks the deadline of an operator's next timer, tolerating wall-clock adjustments.
 //!
-//! Invariant: a timer fires at the latest when as much time has passed as was left when it became the operator's next one, as in Flink. A
-//! clock that is set back holds it up no longer, and one that is set forward makes it due.
+//! Invariant: as in Flink, a timer fires at the latest after the time that remained when it became the
+//! operator's next timer. Setting the clock back does not delay it further, and setting the clock forward
+//! makes it due.
 
 use crate::time::{Clock, Timestamp};
 
-/// See the module's page.
+/// The deadline of an operator's next timer, on both the wall clock and the monotonic clock.
 #[derive(Debug, Default)]
 pub(crate) struct Alarm(Option<Set>);
 

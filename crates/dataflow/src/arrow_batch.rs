@@ -1,4 +1,4 @@
-//! Arrow's `RecordBatch` as a [`Batch`].
+//! Implements [`Batch`] for Arrow's `RecordBatch`.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -37,7 +37,9 @@ impl Batch for RecordBatch {
         if let [only] = batches.as_slice() {
             return Ok(only.clone());
         }
-        let first = batches.first().ok_or_else(|| OperatorError::fatal("concat of no batches"))?;
+        let first = batches
+            .first()
+            .ok_or_else(|| OperatorError::fatal("cannot concatenate an empty list of batches"))?;
         Ok(concat_batches(&first.schema(), &batches)?)
     }
 
@@ -54,7 +56,9 @@ impl Batch for RecordBatch {
     }
 
     fn gather(batches: &[&Self], rows: &[(usize, usize)]) -> Result<Self, OperatorError> {
-        let first = batches.first().ok_or_else(|| OperatorError::fatal("rows of no batches"))?;
+        let first = batches
+            .first()
+            .ok_or_else(|| OperatorError::fatal("cannot gather rows from an empty list of batches"))?;
         let column = |(at, column): (usize, &ArrayRef)| {
             let arrays: Vec<&dyn Array> = batches.iter().map(|batch| batch.column(at).as_ref()).collect();
             match column.data_type() {

@@ -1,8 +1,11 @@
-//! Arrow's record batches between processes: messages of Arrow's IPC stream, the schema once per channel.
+//! Encodes Arrow record batches for network exchange as Arrow IPC stream messages, sending the schema once
+//! per channel.
 //!
-//! A frame holds whole encapsulated messages: a schema where it is new, dictionaries where they changed, and one record batch,
-//! last. Nothing is copied on either side but what has to be (offsets of a sliced batch; columns that are not aligned).
-//! Invariant: no length in a frame is believed before it was compared with the bytes that are there.
+//! A frame holds complete encapsulated messages: the schema if it is new, any dictionaries that changed, and
+//! finally one record batch. Both sides are zero-copy, except for the offsets of a sliced batch and for
+//! unaligned columns.
+//!
+//! Invariant: every length in a frame is validated against the available bytes before it is used.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,14 +22,15 @@ use arrow::ipc::{Message, MessageHeader, root_as_message};
 use crate::batch::BatchCodec;
 use crate::error::OperatorError;
 
-/// What precedes a message's metadata: a marker, and the metadata's length.
+/// Size of the prefix of an IPC message: the continuation marker and the metadata length.
 const PREFIX: usize = 8;
 const CONTINUATION: [u8; 4] = [0xff; 4];
 
-/// No array of a frame is longer: not all types need bytes for their rows.
+/// Maximum length of an array in a frame. The frame size is no bound, because some types need no bytes per
+/// row.
 const MAX_ROWS: i64 = 1 << 28;
 
-/// One channel's record batches, at either end.
+/// Encodes or decodes the record batches of one channel.
 #[derive(Default)]
 pub struct ArrowCodec {
     encoder: Option<(SchemaRef, StreamEncoder)>,
@@ -48,7 +52,7 @@ impl BatchCodec<RecordBatch> for ArrowCodec {
     fn decode(&mut self, frame: Buffer) -> Result<RecordBatch, OperatorError> {
         // Of a damaged column, Arrow's reader asserts some of what it needs. Nothing is decoded after an error.
         catch_unwind(AssertUnwindSafe(|| self.read(frame)))
-            .unwrap_or_else(|_| Err(damaged("a column that cannot be")))
+            .unwrap_or_else(|_| Err(damaged("invalid column data")))
     }
 }
 
@@ -59,7 +63,7 @@ impl ArrowCodec {
             let message = root_as_message(&metadata).map_err(damaged)?;
             let length = usize::try_from(message.bodyLength()).map_err(damaged)?;
             if length > after.len() {
-                return Err(damaged("it ends within a message"));
+                return Err(damaged("truncated IPC message"));
             }
             let body = after.slice_with_length(0, length);
             if let Some(batch) = self.take(message, &body)? {
@@ -76,16 +80,16 @@ impl ArrowCodec {
             self.dictionaries.clear();
             return Ok(None);
         }
-        let schema = self.schema.as_ref().ok_or_else(|| damaged("it comes before the schema"))?;
+        let schema = self.schema.as_ref().ok_or_else(|| damaged("a message precedes the schema"))?;
         if let Some(dictionary) = message.header_as_dictionary_batch() {
-            let values = dictionary.data().ok_or_else(|| damaged("a dictionary without values"))?;
+            let values = dictionary.data().ok_or_else(|| damaged("a dictionary batch has no values"))?;
             check(values, body)?;
             read_dictionary(body, dictionary, schema, &mut self.dictionaries, &version)?;
             return Ok(None);
         }
         let Some(batch) = message.header_as_record_batch() else {
             let kind: MessageHeader = message.header_type();
-            return Err(damaged(format_args!("a message of kind {kind:?} is none of a stream")));
+            return Err(damaged(format_args!("unexpected IPC message type {kind:?}")));
         };
         check(batch, body)?;
         let decoder = RecordBatchDecoder::try_new(body, batch, schema.clone(), &self.dictionaries, &version)?;
@@ -98,12 +102,12 @@ fn split(frame: &Buffer) -> Result<(Buffer, Buffer), OperatorError> {
     let (Some((marker, after)), Some(prefix)) =
         (frame.split_first_chunk::<4>(), frame.first_chunk::<PREFIX>())
     else {
-        return Err(damaged("it has no record batch"));
+        return Err(damaged("the frame contains no record batch"));
     };
     let [_, _, _, _, length @ ..] = *prefix;
     let length = u32::from_le_bytes(length) as usize;
     if *marker != CONTINUATION || length > after.len() - 4 {
-        return Err(damaged("it does not begin with a message"));
+        return Err(damaged("invalid IPC message prefix"));
     }
     Ok((frame.slice_with_length(PREFIX, length), frame.slice(PREFIX + length)))
 }
@@ -111,25 +115,25 @@ fn split(frame: &Buffer) -> Result<(Buffer, Buffer), OperatorError> {
 /// Whether all that Arrow's reader takes for granted is so.
 fn check(batch: arrow::ipc::RecordBatch<'_>, body: &Buffer) -> Result<(), OperatorError> {
     if batch.compression().is_some() {
-        return Err(damaged("it is compressed"));
+        return Err(damaged("compressed batches are not supported"));
     }
     let rows = |rows: i64| (0..=MAX_ROWS).contains(&rows);
     let nodes = batch.nodes().into_iter().flatten();
     if !rows(batch.length()) || nodes.into_iter().any(|n| !rows(n.length()) || !rows(n.null_count())) {
-        return Err(damaged("a number of rows that cannot be"));
+        return Err(damaged("invalid row count"));
     }
     for buffer in batch.buffers().into_iter().flatten() {
         let end = buffer.offset().checked_add(buffer.length());
         let end = end.filter(|_| buffer.offset() >= 0 && buffer.length() >= 0);
         if end.and_then(|end| usize::try_from(end).ok()).is_none_or(|end| end > body.len()) {
-            return Err(damaged("a column that is longer than the frame"));
+            return Err(damaged("a column is longer than the frame"));
         }
     }
     Ok(())
 }
 
 fn damaged(what: impl std::fmt::Display) -> OperatorError {
-    OperatorError::fatal(format!("a damaged frame of a record batch: {what}"))
+    OperatorError::fatal(format!("corrupt record batch frame: {what}"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! What flows between operators: a batch is moved, never shared, and is cut or gathered as a whole.
+//! Batches, the unit of data that flows between operators. A batch is moved, never shared, and is sliced or
+//! gathered as a whole.
 
 use arrow::buffer::Buffer;
 
@@ -9,7 +10,7 @@ use crate::time::Timestamp;
 /// The size at which sources and operators end a batch, however few rows it has. A single row may be larger.
 pub const MAX_BATCH_BYTES: usize = 8 << 20;
 
-/// What an operator takes at once.
+/// The input of one operator call, with its size in rows and bytes.
 pub trait Rows: 'static {
     /// Number of records.
     fn num_rows(&self) -> usize;
@@ -18,8 +19,8 @@ pub trait Rows: 'static {
     fn num_bytes(&self) -> usize;
 }
 
-/// How the batches of one channel are written for another process, one after the other. What all of them have in common
-/// (Arrow's schema) is written once, so decoding needs all earlier frames, in order.
+/// Encodes the batches of one channel for another process. Shared metadata (the Arrow schema) is written only
+/// once, so frames must be decoded in order, with none missing.
 pub trait BatchCodec<B>: Default + Send {
     /// Appends a batch to a frame. Its parts share the batch's memory where they can.
     ///
@@ -147,7 +148,9 @@ where
 
     fn concat(batches: Vec<Self>) -> Result<Self, OperatorError> {
         let mut batches = batches.into_iter();
-        let mut all = batches.next().ok_or_else(|| OperatorError::fatal("concat of no batches"))?;
+        let mut all = batches
+            .next()
+            .ok_or_else(|| OperatorError::fatal("cannot concatenate an empty list of batches"))?;
         for batch in batches {
             all.values.extend(batch.values);
             all.timestamps.extend(batch.timestamps);
@@ -181,13 +184,15 @@ where
         let (records, _) = codec::decode::<Self>(bytes)
             .map_err(|e| OperatorError::fatal(format!("cannot decode a batch of records: {e}")))?;
         if records.values.len() != records.timestamps.len() {
-            return Err(OperatorError::fatal("a decoded batch has other numbers of values and timestamps"));
+            return Err(OperatorError::fatal(
+                "a decoded batch has different numbers of values and timestamps",
+            ));
         }
         Ok(records)
     }
 }
 
-/// Each batch of records stands for itself.
+/// The codec for typed records. It is stateless: each batch is encoded independently.
 #[derive(Default)]
 pub struct RecordsCodec;
 

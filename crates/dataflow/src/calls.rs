@@ -1,7 +1,9 @@
-//! Where a task is at a time, so that one that hangs can say in what, and where its time goes: to which of its operators.
+//! Tracks which operator a task is executing, to diagnose stuck tasks and to measure the time spent per
+//! operator.
 //!
-//! Only the task writes, once when it calls an operator and once when that returns: a batch, not a row, costs two looks at the clock. Whoever reads
-//! meanwhile may miss the latest call for a moment, and never counts one twice.
+//! Only the task writes: once when it calls an operator, and once when the call returns. The cost is two
+//! clock reads per batch, not per row. A concurrent reader may briefly miss the latest call, but never counts
+//! a call twice.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::channel::lock;
 
-/// A call that has not lasted for so long is nothing to speak of, in milliseconds.
+/// Minimum duration of a call that is reported as long-running, in milliseconds.
 const LEAST_MS: u64 = 1_000;
 
-/// What an operator, or a source, is called for.
+/// The reason for which an operator or a source is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
     /// To read from the outside.
@@ -34,7 +36,7 @@ pub enum Purpose {
 const PURPOSES: [Purpose; 6] =
     [Purpose::Read, Purpose::Rows, Purpose::Time, Purpose::Checkpoint, Purpose::Commit, Purpose::Answer];
 
-/// A call that lasts.
+/// An operator call that has been running for a long time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastingCall {
     /// Which operator of the task's chain, counted from 0. In a source, that is the source itself.
@@ -45,7 +47,7 @@ pub struct LastingCall {
     pub ms: u64,
 }
 
-/// The calls of a task: what it does now, how many there were, and how long they took.
+/// Tracks a task's operator calls: the current call, the number of calls, and their duration.
 #[derive(Debug)]
 pub struct Calls {
     /// Bits 0 to 15: the operator; 16 to 19: the purpose; above: a count, which tells one call from the next.
@@ -67,7 +69,7 @@ impl Default for Calls {
     }
 }
 
-/// A place to come back to.
+/// The caller's position, which is restored when a nested operator call returns.
 #[derive(Debug, Clone, Copy)]
 pub struct Place(u64);
 

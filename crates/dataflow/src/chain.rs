@@ -1,4 +1,4 @@
-//! Chained operators: one calls the next directly, in one thread, without a channel between them.
+//! Operator chains: each operator calls the next directly on the same thread, with no channel between them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::operator::{Operator, OperatorContext, Output};
 use crate::state::SnapshotFn;
 use crate::time::{Clock, Timestamp};
 
-/// An operator of the chain, with the id under which its state is kept.
+/// An operator in a chain, with the uid under which its state is stored.
 pub(crate) struct Link<I, O> {
     pub(crate) uid: String,
     /// Ids of the operators that are fused into it.

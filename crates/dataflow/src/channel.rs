@@ -1,9 +1,10 @@
-//! Channels between two tasks: bounded in bytes, never blocking. Those within the process are here, those to other
-//! processes in [`crate::network`].
+//! Non-blocking channels between two tasks, bounded in bytes. This module has the in-process channels; those
+//! to other processes are in [`crate::network`].
 //!
-//! Invariant: a push always succeeds, and a task pushes only while [`Sender::has_room`] holds before the step that
-//! produces: so a channel holds at most its capacity plus the output of one step, and a task never blocks inside a
-//! channel. Elements arrive in the order in which they were sent. How much of its capacity a channel uses: [`InFlight`].
+//! Invariants: a push always succeeds, and a task runs a producing step only if [`Sender::has_room`] holds
+//! before it. A channel therefore holds at most its capacity plus the output of one step, and a task never
+//! blocks inside a channel. Elements arrive in the order in which they were sent. [`InFlight`] decides how
+//! much of the capacity is used.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -15,7 +16,7 @@ use crate::error::OperatorResult;
 use crate::in_flight::InFlight;
 use crate::monotonic;
 
-/// What a task waits on: input, room in its output, mail.
+/// Wakes a waiting task when input, output capacity or mail becomes available.
 #[derive(Debug, Default)]
 pub struct Signal {
     notified: Mutex<bool>,

@@ -1,4 +1,4 @@
-//! What travels on a channel, in order.
+//! The elements that a channel carries in order: batches, watermarks, checkpoint barriers and status markers.
 
 use std::sync::Arc;
 

@@ -1,11 +1,11 @@
-//! What can go wrong while a job runs, and whether a restart may cure it.
+//! Runtime errors of a job, and whether a restart can recover from them.
 
 use std::io::{self, ErrorKind};
 
 use crate::config::secret::hidden;
 use crate::element::CheckpointId;
 
-/// What an operator, a source or a sink says of its own failure.
+/// The result of a call to an operator, a source or a sink.
 pub type OperatorResult<T> = Result<T, OperatorError>;
 
 /// The failure of one operator. The runtime adds job, operator, subtask and attempt.

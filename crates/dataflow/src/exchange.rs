@@ -1,7 +1,8 @@
-//! How the rows of a producer's subtasks are dealt out to the consumer's, and one subtask's end of such an edge.
+//! Partitions the rows of a producer's subtasks among the consumer's subtasks, and implements one subtask's
+//! end of such an edge.
 //!
-//! Small pieces are coalesced. Invariant: a channel sees a watermark, barrier, idleness or end only after every row that was
-//! emitted before it.
+//! Small batches are coalesced. Invariant: a watermark, barrier, idleness or end marker reaches a channel
+//! only after every row that was emitted before it.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::network::{ChannelId, EdgeId, Network};
 /// Rows at which a channel's pending rows are sent.
 const COALESCE_ROWS: usize = 1024;
 
-/// Says to which of a consumer's subtasks each row goes.
+/// Assigns each row to one of the consumer's subtasks.
 pub trait Partitioner<B>: Send + Sync {
     /// Replaces `targets` by one subtask (`< parallelism`) per row of `batch`.
     ///
@@ -30,7 +31,8 @@ pub trait Partitioner<B>: Send + Sync {
     fn partition(&self, batch: &B, parallelism: usize, targets: &mut Vec<u32>) -> OperatorResult<()>;
 }
 
-/// How the rows of a producer's subtasks are dealt out to the consumer's. The names are Flink's.
+/// How the rows of a producer's subtasks are distributed among the consumer's subtasks. The names are
+/// Flink's.
 pub enum Exchange<B> {
     /// Subtask i to subtask i; both have the same parallelism.
     Forward,
@@ -92,7 +94,8 @@ pub(crate) enum Peer {
     Remote(Arc<str>),
 }
 
-/// What the channels of an edge are made from: where its producers' and consumers' subtasks are.
+/// The parameters for creating an edge's channels, including the locations of its producer and consumer
+/// subtasks.
 pub(crate) struct EdgeSetup<'a> {
     pub(crate) producers: &'a [Peer],
     pub(crate) consumers: &'a [Peer],

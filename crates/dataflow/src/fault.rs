@@ -1,7 +1,7 @@
-//! Fault points: places at which a test can make the process die, as `kill -9` would.
+//! Fault injection: points at which a test can kill the process, as `kill -9` would.
 //!
-//! Only debug builds have them. `STREAMKEEPER_FAULT=<point>:<n>` kills the process when it passes the point for the
-//! n-th time (from 1).
+//! They exist only in debug builds. `STREAMKEEPER_FAULT=<point>:<n>` kills the process when it passes the
+//! point for the n-th time, counting from 1.
 
 /// Dies here if the environment says so.
 #[inline]

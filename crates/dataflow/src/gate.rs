@@ -245,10 +245,13 @@ impl<B> Gate<B> {
     }
 
     fn take(&mut self, current: usize, element: Element<B>) -> GateEvent<B> {
-        debug_assert!(!self.channels[current].aligned, "read on behind the barrier");
+        debug_assert!(
+            !self.channels[current].aligned,
+            "read from a channel that is blocked by barrier alignment"
+        );
         let control = match element {
             Element::Batch(batch) => {
-                debug_assert!(!self.channels[current].ended, "rows behind the end");
+                debug_assert!(!self.channels[current].ended, "received rows after the end of input");
                 return GateEvent::Batch { input: self.channels[current].index, batch };
             }
             Element::Control(control) => control,

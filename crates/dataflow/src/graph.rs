@@ -104,9 +104,9 @@ impl<X: Batch> Input<X> {
                 exchange => connect(exchange, &setup),
             }),
             take: Arc::new(move |end, metrics| {
-                let channels = end.downcast::<EdgeInput<X>>().map_err(|_| {
-                    OperatorError::fatal("an edge carries another type than its consumer takes")
-                })?;
+                let channels = end
+                    .downcast::<EdgeInput<X>>()
+                    .map_err(|_| OperatorError::fatal("type mismatch between an edge and its consumer"))?;
                 let converted = channels.into_iter().map(|(producer, channel)| {
                     let channel = match &keys {
                         Some(keys) => Sampled::boxed(channel, keys.clone(), metrics.clone()),
@@ -187,8 +187,8 @@ pub struct Edge {
     pub exchange: &'static str,
 }
 
-/// Makes the body of one subtask.
-/// The second argument is what another task's body has left ([`TaskBody::into_operators`]).
+/// Creates the body of one subtask. The second argument holds operators reused from another task's body
+/// ([`TaskBody::into_operators`]).
 pub(crate) type BodyFactory =
     Arc<dyn Fn(TaskSetup, Option<Box<dyn Any>>) -> OperatorResult<Box<dyn TaskBody>> + Send + Sync>;
 
@@ -222,7 +222,7 @@ pub(crate) struct VertexPort {
 pub(crate) type EnumeratorFactory =
     Arc<dyn Fn(usize, Option<&[u8]>) -> OperatorResult<Box<dyn SplitEnumerator>> + Send + Sync>;
 
-/// An operator of a chain, by name. Those that are fused are one.
+/// The uid and name of an operator in a chain. Fused operators count as one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chained {
     /// Its uid.

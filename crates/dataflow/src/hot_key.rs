@@ -1,4 +1,5 @@
-//! Which key a subtask gets more rows of than of any other, by samples: a hot key makes one subtask slow, and can be named.
+//! Detects a subtask's most frequent key by sampling, so that a hot key that slows one subtask can be
+//! reported.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -12,23 +13,24 @@ use crate::error::OperatorResult;
 use crate::key_group::KeySelector;
 use crate::metrics::TaskMetrics;
 
-/// Of so many rows of a channel one is looked at, and only one for each such pause that has passed: it costs next to nothing.
+/// At most one in this many rows of a channel is sampled, and at most one per elapsed sampling interval, so
+/// the cost is negligible.
 const EVERY_ROWS: usize = 16;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Keys that are counted at a time.
+/// Maximum number of keys that are counted at a time.
 const COUNTED: usize = 8;
 
-/// Samples without which nothing is said.
+/// Minimum number of samples before a hot key is reported.
 const LEAST: u32 = 32;
 
-/// Samples after which the older ones count half.
+/// Number of samples after which the older counts are halved.
 const MANY: u32 = 1_024;
 
-/// The least share that is worth a word, in percent.
+/// Minimum share of the samples for a key to be reported, in percent.
 const LEAST_PERCENT: u32 = 20;
 
-/// Keys are no longer when they are shown, in characters.
+/// Maximum length of a displayed key, in characters.
 const MAX_KEY: usize = 80;
 
 /// A key with many rows.
@@ -40,7 +42,7 @@ pub struct HotKey {
     pub percent: u8,
 }
 
-/// The keys of a subtask's rows, as far as they are many.
+/// Approximate counts of a subtask's most frequent keys.
 #[derive(Debug, Default)]
 pub struct HotKeys(Mutex<Counts>);
 
@@ -85,7 +87,7 @@ impl HotKeys {
     }
 }
 
-/// A channel of which the keys of some rows are counted.
+/// A channel receiver that samples the keys of its rows.
 pub(crate) struct Sampled<B> {
     channel: Box<dyn Receiver<B>>,
     keys: Arc<dyn KeySelector<B>>,

@@ -1,18 +1,21 @@
-//! How much may be on its way from one task to another. A pure core, told what time it is.
+//! Limits the data in flight between two tasks (Flink's buffer debloating). It is pure: the caller supplies
+//! the time.
 //!
-//! A barrier comes behind all that is in flight before it. So a channel does not hold as much as it has room for, but as much as its consumer takes in
-//! [`WITHIN`]: all of its capacity while that is fast, a batch at a time if it is very slow (Flink's buffer debloating). How fast the consumer is shows with
-//! each piece that it takes: how long that was here, and how much was here with it.
+//! A barrier has to wait for all data in flight before it. A channel therefore holds only as much as its
+//! consumer processes in [`WITHIN`]: its full capacity while the consumer is fast, and one batch at a time if
+//! it is very slow. The consumer's rate is estimated from each element that it takes: how long the element
+//! was queued, and how much was queued with it.
 //!
-//! Invariant: an empty channel has room.
+//! Invariant: an empty channel always accepts data.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// In this time a consumer takes what is in flight: long enough that it never waits for the producer to wake.
+/// The target time in which a consumer drains the data in flight. It is long enough that the consumer never
+/// waits for the producer to wake up.
 const WITHIN: Duration = Duration::from_millis(200);
 
-/// What is in flight on a channel, in bytes.
+/// Accounts for the bytes in flight on a channel.
 #[derive(Debug)]
 pub struct InFlight {
     capacity: u64,

@@ -107,7 +107,7 @@ pub fn range_of(subtask: usize, parallelism: usize, max_parallelism: u16) -> Ran
     start as u16..end as u16
 }
 
-/// The key groups of which an operator keeps the keyed state when it goes on as another subtask.
+/// The key groups whose state an operator retains when it is reused as another subtask.
 #[derive(Debug, Clone)]
 pub struct KeptKeyGroups {
     groups: Range<u16>,
@@ -132,7 +132,7 @@ impl KeptKeyGroups {
     }
 }
 
-/// Gives each record of a batch its key group.
+/// Hashes the key of each record in a batch, which determines its key group.
 pub trait KeySelector<B>: Send + Sync {
     /// Replaces `hashes` by one hash per row of `batch`.
     ///

@@ -1,18 +1,21 @@
-//! The runtime of one process: it executes a [`graph::JobGraph`] of tasks that exchange batches, watermarks
-//! and checkpoint barriers. It knows nothing of SQL, ZooKeeper, HTTP or a cluster.
+//! The runtime of one process. It executes a [`graph::JobGraph`] of tasks that exchange batches, watermarks
+//! and checkpoint barriers, and is independent of SQL, ZooKeeper, HTTP and clusters.
 //!
-//! - [`batch`]: what flows, typed [`batch::Records`] or Arrow's `RecordBatch`; [`element`]: what travels on a channel
-//! - [`operator`], [`source`], [`sink`]: the three things a user of the runtime writes
-//! - [`key_group`]: how a key finds its subtask, today and after a rescale
+//! - [`batch`]: the data, as typed [`batch::Records`] or Arrow's `RecordBatch`; [`element`]: the messages on
+//!   a channel
+//! - [`operator`], [`source`], [`sink`]: the three interfaces that users of the runtime implement
+//! - [`key_group`]: assignment of keys to subtasks, stable across rescaling
 //! - [`config`]: Flink's configuration keys
-//! - [`graph`]: tasks; [`exchange`]: how rows are dealt out; [`in_flight`]: how many wait for a slow consumer; [`network`]: channels to other processes; [`side_output`]: rows beside an operator's output; [`job`] runs them, [`checkpoint`] keeps their state, [`restart`] says when to try again
+//! - [`graph`]: the job graph; [`exchange`]: partitioning; [`in_flight`]: buffer debloating; [`network`]:
+//!   channels to other processes; [`side_output`]: side outputs
+//! - [`job`]: job execution; [`checkpoint`]: checkpointing; [`restart`]: restart strategies
 //! - [`interrupt`]: cancellation in the middle of a long step
-//! - [`notice`]: what a job tells whoever runs it, although it goes on
+//! - [`notice`]: non-fatal warnings from a job to its user
 //! - [`print`](mod@print): standard output, and a copy of it
-//! - [`results`]: the rows of a query, for a client that fetches them; [`queryable`]: state that others read by its name
-//! - [`live_config`]: what may change under a running job, at a barrier
-//! - [`spill`]: state that has no room in memory; [`read_ahead`]: state that has none in the processor's caches
-//! - [`store`]: the contract for keyed state; [`state`]: what an operator hands to a checkpoint and gets back from one
+//! - [`results`]: query results that a client fetches; [`queryable`]: queryable state
+//! - [`live_config`]: configuration that changes at a barrier while the job runs
+//! - [`spill`]: spilling state to disk; [`read_ahead`]: prefetching state into the CPU caches
+//! - [`store`]: the interface of keyed state stores; [`state`]: snapshotting and restoring operator state
 mod alarm;
 mod arrow_batch;
 pub mod arrow_codec;

@@ -1,8 +1,8 @@
-//! The configuration that a job's rows are computed under, and may change while it runs.
+//! Live configuration: documents under which a job computes its rows, and which can change while it runs.
 //!
-//! A barrier carries the snapshot in force behind it; the checkpoint of that barrier keeps it. Invariant: the revision of a
-//! document never goes back ([`ConfigSnapshot::advance`]), and a document is never taken away, so each committed row was
-//! computed under exactly one revision, and later rows under no earlier one.
+//! A barrier carries the snapshot that applies after it, and its checkpoint stores that snapshot. Invariant:
+//! a document's revision never decreases ([`ConfigSnapshot::advance`]), and a document is never removed. Each
+//! committed row was therefore computed under exactly one revision, and later rows under no earlier one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::error::{OperatorError, OperatorResult};
 
-/// All documents of a job together are no larger, in bytes of JSON: each checkpoint holds them.
+/// Maximum total size of a job's documents, in bytes of JSON. Every checkpoint stores them.
 pub const MAX_BYTES: usize = 4 << 20;
 
 /// A revision of a document.
@@ -87,7 +87,7 @@ impl ConfigSnapshot {
         let Some(document) = self.document(name) else { return Ok(None) };
         let value = T::deserialize(&document.data).map_err(|e| {
             OperatorError::fatal(format!(
-                "configuration document {name}, revision {}, does not fit {}: {e}",
+                "configuration document {name}, revision {}, cannot be deserialized as {}: {e}",
                 document.revision,
                 std::any::type_name::<T>()
             ))
@@ -126,7 +126,7 @@ impl ConfigSnapshot {
         let bytes = serde_json::to_vec(self).map_err(|e| e.to_string())?.len();
         if bytes > MAX_BYTES {
             return Err(format!(
-                "the job's configuration documents have {bytes} bytes together, the limit is {MAX_BYTES}"
+                "the job's configuration documents have {bytes} bytes in total; the limit is {MAX_BYTES}"
             ));
         }
         Ok(())

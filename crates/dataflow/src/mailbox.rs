@@ -1,7 +1,7 @@
-//! Orders from the JobManager to a task, taken between two elements.
+//! A task's mailbox: commands from the JobManager, which the task handles between two elements.
 //!
-//! Invariant: mail is handled in the order in which it was sent. A split assigned after a checkpoint was triggered is
-//! therefore in the enumerator's snapshot or in the reader's, never in both.
+//! Invariant: mail is handled in the order in which it was sent. A split assigned after a checkpoint was
+//! triggered is therefore in the enumerator's snapshot or in the reader's, never in both.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use crate::stall::Wait;
 use crate::task::Reassignment;
 use crate::time::Timestamp;
 
-/// One order.
+/// A command to a task.
 #[derive(Debug)]
 pub(crate) enum Mail {
     /// To a source: snapshot and send this barrier.

@@ -12,7 +12,7 @@ use crate::hot_key::HotKeys;
 use crate::own_metrics::OwnMetrics;
 use crate::time::MIN_WATERMARK;
 
-/// A number that only grows.
+/// A monotonically increasing metric.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -28,7 +28,7 @@ impl Counter {
     }
 }
 
-/// A number that is set.
+/// A metric that is set to its current value.
 #[derive(Debug, Default)]
 pub struct Gauge(AtomicI64);
 
@@ -49,7 +49,7 @@ impl Gauge {
     }
 }
 
-/// What a task does at a time.
+/// The current activity of a task: busy, idle or backpressured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Doing {
     /// It works, or waits for somebody outside, such as a database.
@@ -60,7 +60,8 @@ pub enum Doing {
     BackPressured,
 }
 
-/// How a task spends its time. What it does now counts while it lasts: a task that never waits is seen to be busy, and one that hangs to hang.
+/// Accumulates the time that a task spends in each activity. The current activity is included while it lasts,
+/// so a task that never waits, or is stuck, is reported as such.
 #[derive(Debug, Default)]
 pub struct TimeSpent(Mutex<Spent>);
 
@@ -103,7 +104,7 @@ impl TimeSpent {
     }
 }
 
-/// What a subtask counts of an operator behind its first, which takes its rows from the one before it.
+/// A subtask's metrics for a chained operator other than the first.
 #[derive(Debug)]
 pub struct ChainedMetrics {
     uid: String,
@@ -113,7 +114,7 @@ pub struct ChainedMetrics {
     pub current_input_watermark: Gauge,
 }
 
-/// What an operator of a chain has had, and how long it has worked, without the operators behind it.
+/// The row counts and busy time of one operator in a chain, excluding its downstream operators.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OperatorUse {
     /// Rows that it has taken.
@@ -124,7 +125,7 @@ pub struct OperatorUse {
     pub busy_ms: i64,
 }
 
-/// What one subtask counts. Field names are Flink's metric names in snake case.
+/// The metrics of one subtask. Field names are Flink's metric names in snake case.
 #[derive(Debug)]
 pub struct TaskMetrics {
     /// `numRecordsIn`: records taken from channels, or from the outside by a source.
@@ -177,7 +178,7 @@ impl Default for TaskMetrics {
     }
 }
 
-/// What one job counts. Field names are Flink's metric names in snake case.
+/// The metrics of one job. Field names are Flink's metric names in snake case.
 #[derive(Debug, Default)]
 pub struct JobMetrics {
     /// `numberOfCompletedCheckpoints`.

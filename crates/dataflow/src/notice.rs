@@ -1,8 +1,10 @@
-//! What a job tells whoever runs it although it goes on: warnings, and rows that are lost.
+//! Non-fatal notices from a job to its user: warnings, and reports of lost rows.
 //!
-//! Connectors, formats and committers call [`warn`] and [`lost`] on any thread of a job; a thread that they start themselves gets
-//! [`Notices::current`] along. Invariant: a job says at most [`MAX_TEXTS`] different things, each once and from then on how often. All of it is
-//! in the log, with the job's label.
+//! Connectors, formats and committers call [`warn`] and [`lost`] on any thread of a job. If they start a
+//! thread themselves, they pass [`Notices::current`] to it.
+//!
+//! Invariant: a job reports at most [`MAX_TEXTS`] distinct texts, each one once and afterwards with a repeat
+//! count. All notices are also logged, with the job's label.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,19 +16,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::channel::lock;
 
-/// Different texts that a process tells of a job. What is said beyond that is counted as one more.
+/// Maximum number of distinct notice texts per job and process. Further texts are counted together as one
+/// more.
 pub const MAX_TEXTS: usize = 32;
 
-/// A text is no longer, in bytes; of a longer one this is its beginning.
+/// Maximum length of a notice text, in bytes. Longer texts are truncated.
 const MAX_TEXT_BYTES: usize = 1_024;
 
-/// What is said again is told again when it was said twice as often, or after so long.
+/// A repeated notice is reported again when its count has doubled, or after this interval.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// Stands for all that comes after [`MAX_TEXTS`] different texts.
-const OTHERS: &str = "there is more to say than is listed: the log has it";
+/// The text that replaces all notices beyond [`MAX_TEXTS`] distinct texts.
+const OTHERS: &str = "more warnings occurred than are listed; see the log";
 
-/// What a notice is about.
+/// The category of a notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
@@ -47,7 +50,7 @@ impl Kind {
     }
 }
 
-/// Something that was said, and how often by now.
+/// A warning or a report of lost rows, with its number of occurrences so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
     /// Tells the process, and the start of the job there, from others that count the same.
@@ -96,16 +99,17 @@ pub fn lost(rows: u64, text: impl fmt::Display) {
 /// Tells that a split of this source holds back the event time of others.
 pub(crate) fn held_back(source: &str, split: &str) {
     let text = format!(
-        "windows wait for {split} of {source}, which sends nothing while others do. With table.exec.source.idle-timeout (such as '1 min'; \
-         withIdleness in a program) event time goes on without it"
+        "windows wait for {split} of {source}, which is idle while others are active. Set \
+         table.exec.source.idle-timeout (such as '1 min'; withIdleness in a program) to let event \
+         time advance without it"
     );
     Notices::current().say(Kind::HeldBack, 0, &text);
 }
 
-/// Takes notices, in order, on the threads that say them.
+/// Receives notices in order, on the threads that raise them.
 pub type Tell = Box<dyn Fn(Notice) + Send + Sync>;
 
-/// A job, for those who have something to say of it. Clones are of the same job.
+/// The handle through which a job's notices are raised. Clones refer to the same job.
 #[derive(Clone)]
 pub struct Notices(Arc<Inner>);
 
@@ -122,7 +126,7 @@ thread_local! {
     static COMMITS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Of no job: they are logged.
+/// The handle for notices that belong to no job. They are only logged.
 static NOBODY: LazyLock<Notices> = LazyLock::new(|| Notices::new(None, None));
 
 impl Notices {
@@ -203,7 +207,7 @@ pub(crate) fn committing<T>(commit: impl FnOnce() -> T) -> T {
     result
 }
 
-/// What was said, and how often. Pure: it is told what time it is.
+/// The number of occurrences of each notice. It is pure: the caller supplies the time.
 struct Said {
     source: u64,
     counts: BTreeMap<(Kind, String), Count>,

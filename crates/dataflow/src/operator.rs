@@ -1,9 +1,9 @@
-//! An operator: single-threaded, push-based, and whole batches at a time.
+//! The operator interface: single-threaded, push-based, and one batch at a time.
 //!
-//! An instance is made, used and dropped on the thread of its subtask. The runtime calls `open` once, then the other
-//! methods in the order of its input. A method that fails, or panics, fails the task. Operators never block, sleep or wait
-//! for another task. An operator that can compute for long without emitting calls
-//! [`interrupt::check`](crate::interrupt::check), so that its task can be cancelled.
+//! An instance is created, used and dropped on the thread of its subtask. The runtime calls `open` once, and
+//! then the other methods in the order of the input. A method that fails or panics fails the task. Operators
+//! never block, sleep or wait for another task. An operator that can compute for a long time without emitting
+//! calls [`interrupt::check`](crate::interrupt::check), so that its task can be cancelled.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl<O> Output<O> for Vec<O> {
     }
 }
 
-/// What an operator is told when it is opened.
+/// The runtime context that an operator gets when it is opened.
 #[derive(Clone)]
 pub struct OperatorContext {
     /// Stable id of the operator within the job; state is found by it.

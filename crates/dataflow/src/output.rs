@@ -1,7 +1,7 @@
-//! All that leaves a subtask: its output, and its side outputs.
+//! A subtask's main output and side outputs.
 //!
-//! The task loop applies backpressure between steps, but the output of one step has no bound: a join can turn
-//! one batch into millions. Invariant: a step sends at most [`MAX_OVERDRAFT_BYTES`] and one batch to full
+//! The task loop applies backpressure between steps, but the output of one step is unbounded: a join can turn
+//! one batch into millions. Invariant: a step sends at most [`MAX_OVERDRAFT_BYTES`] plus one batch to full
 //! channels before it blocks, and rows that wait to be coalesced never add up to an oversized batch.
 
 use std::any::Any;
@@ -41,7 +41,7 @@ impl<B: Batch> Edges<B> {
         edges
             .collect::<Result<_, _>>()
             .map(|edges| Self { edges, unflushed: 0 })
-            .map_err(|_| OperatorError::fatal("an edge carries another type than its producer emits"))
+            .map_err(|_| OperatorError::fatal("type mismatch between an edge and its producer"))
     }
 
     /// Returns the bytes that were emitted.

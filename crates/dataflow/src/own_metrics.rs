@@ -1,6 +1,7 @@
-//! Metrics that a job's functions have made themselves.
+//! User-defined metrics, which a job's functions register.
 //!
-//! Invariant: whoever counts touches atomics of its own; names are looked up only when a metric is asked for.
+//! Invariant: an update touches only the metric's own atomics. Names are looked up only when a metric is
+//! requested.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,16 +11,16 @@ use crate::channel::lock;
 use crate::metrics::Counter;
 use crate::notice;
 
-/// A subtask has no more; those beyond count for nobody.
+/// Maximum number of user-defined metrics per subtask. Further metrics are not reported.
 const MOST: usize = 100;
 
-/// Of so many of the latest values a histogram tells quantiles.
+/// Number of most recent values from which a histogram computes quantiles.
 const VALUES: usize = 1_024;
 
 /// What a histogram shows besides its count, with Flink's names.
 const QUANTILES: [(&str, f64); 4] = [("median", 0.5), ("p95", 0.95), ("p99", 0.99), ("max", 1.0)];
 
-/// A number that goes up and down.
+/// A user-defined gauge: a value that can go up and down.
 #[derive(Debug, Default)]
 pub struct Level(AtomicU64);
 
@@ -35,7 +36,7 @@ impl Level {
     }
 }
 
-/// How values are distributed: the latest of them.
+/// The distribution of the most recent values.
 #[derive(Debug)]
 pub struct Histogram {
     count: AtomicU64,
@@ -123,13 +124,15 @@ impl OwnMetrics {
             let is_same = std::mem::discriminant(known) == std::mem::discriminant(&new);
             if !is_same {
                 notice::warn(format_args!(
-                    "metric `{name}` is there as one of another kind, and this one is not shown"
+                    "metric `{name}` is not reported: it is already registered with another type"
                 ));
             }
             return is_same.then(|| known.clone());
         }
         if all.len() >= MOST {
-            notice::warn(format_args!("metric `{name}` is not shown: a task has {MOST} of its own at most"));
+            notice::warn(format_args!(
+                "metric `{name}` is not reported: a task can have at most {MOST} user-defined metrics"
+            ));
             return None;
         }
         all.insert(name.to_owned(), new.clone());

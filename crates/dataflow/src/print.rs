@@ -1,4 +1,5 @@
-//! What jobs print to standard output, and whoever else is to have it: a server keeps it in a file, to be shown later.
+//! Writes the output of jobs to standard output, and optionally to a listener. A server uses the listener to
+//! store the output in a file for later display.
 
 use std::cell::RefCell;
 use std::io::{self, IsTerminal, Write};

@@ -1,8 +1,11 @@
-//! Keyed state that others can read by its name: the seam between the subtasks that keep a materialized table, and whoever asks them.
+//! Queryable state: the interface between the subtasks that hold a materialized table and the clients that
+//! read it by name.
 //!
-//! A subtask [serves](serve) its rows as a [`Shard`]. A [`Directory`] says which shards a table has, in this process or in others.
+//! A subtask [serves](serve) its rows as a [`Shard`]. A [`Directory`] locates the shards of a table, in this
+//! process or in others.
 //!
-//! Invariant: a shard shows the rows of a complete checkpoint, so that nobody sees what a restart takes back. Shards of the same [`Version`] are one moment.
+//! Invariant: a shard exposes the rows of a completed checkpoint, so readers never see rows that a restart
+//! rolls back. Shards with the same [`Version`] form a consistent snapshot.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +32,7 @@ impl fmt::Display for TableName {
     }
 }
 
-/// A moment of a table.
+/// Identifies a consistent snapshot of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {
     /// Of the subtasks that have the rows.
@@ -38,7 +41,8 @@ pub struct Version {
     pub checkpoint: CheckpointId,
 }
 
-/// What a reader takes the table to be. Each column is its name and its type, so that a table that has changed is never read as the one before.
+/// The schema that a reader expects. Each column is given by name and type, so that a changed table is never
+/// read with its old schema.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
     /// Those that it reads.
@@ -47,7 +51,7 @@ pub struct Wanted {
     pub key: Vec<String>,
 }
 
-/// What a shard is asked for.
+/// The kind of read that is requested from a shard.
 #[derive(Debug, Clone)]
 pub enum Question {
     /// Nothing but its [`Head`].
@@ -60,7 +64,7 @@ pub enum Question {
     Follow,
 }
 
-/// A question, and who asks.
+/// A query to a shard, with the reader's expected schema and the latest version that it has seen.
 #[derive(Debug, Clone)]
 pub struct Request<'a> {
     /// The columns of the answer.
@@ -71,7 +75,7 @@ pub struct Request<'a> {
     pub question: Question,
 }
 
-/// How an answer begins.
+/// The header of a shard's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// Of its rows.
@@ -90,7 +94,7 @@ pub struct Head {
     pub is_final: bool,
 }
 
-/// What follows the head.
+/// An item of a shard's response after the header.
 #[derive(Debug)]
 pub enum Piece {
     /// The wanted columns, and behind them how often each row is there: an `Int64`.
@@ -99,7 +103,7 @@ pub enum Piece {
     Whole,
 }
 
-/// Why there are no rows, for a person.
+/// Why a table cannot be read, with a human-readable message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Trouble {
     /// It may pass by itself.
@@ -122,7 +126,7 @@ pub trait Shard: Send + Sync {
     fn ask(&self, request: &Request<'_>) -> Result<Box<dyn Answer>, Trouble>;
 }
 
-/// What a shard answers.
+/// A shard's streaming response.
 pub trait Answer: Send {
     /// Waits for its head. It is asked for once, before all else.
     ///
@@ -137,10 +141,10 @@ pub trait Answer: Send {
     fn read(self: Box<Self>, each: &mut dyn FnMut(Piece) -> bool) -> Result<(), Trouble>;
 }
 
-/// An answer whose head has come.
+/// A response whose header has been received.
 pub type Begun = (Head, Box<dyn Answer>);
 
-/// Where a table is, and what is known of it for as long as it is there.
+/// The shards of a table, and metadata that is cached while the table stays at this location.
 pub struct Location {
     /// By subtask.
     pub shards: Vec<Arc<dyn Shard>>,
@@ -190,7 +194,7 @@ impl Location {
     }
 }
 
-/// Knows where tables are.
+/// Locates the shards of tables.
 pub trait Directory: Send + Sync {
     /// Where a table is: the same value for as long as it stays there. `is_doubted`: what was said last has not worked.
     ///
@@ -215,7 +219,9 @@ pub fn look_in(directory: &Arc<dyn Directory>) {
 pub fn directory() -> Result<Arc<dyn Directory>, Trouble> {
     let none = || {
         Trouble::Unfit(
-            "it is in a cluster, and this process is not: use `streamkeeper sql -m HOST:PORT`".into(),
+            "it is stored in a cluster, and this process is not connected to one; use `streamkeeper \
+             sql -m HOST:PORT`"
+                .into(),
         )
     };
     lock(&DIRECTORIES).iter().find_map(Weak::upgrade).ok_or_else(none)
@@ -226,7 +232,7 @@ type Shards = BTreeMap<String, BTreeMap<usize, Arc<dyn Shard>>>;
 
 static SERVED: Mutex<Shards> = Mutex::new(BTreeMap::new());
 
-/// A shard that this process serves until this is dropped.
+/// A guard that keeps a shard served by this process until it is dropped.
 pub struct Served {
     lineage: String,
     subtask: usize,

@@ -1,11 +1,12 @@
-//! Has the processor fetch many values of a large vector at once, before they are used one by one.
+//! Prefetches many values of a large vector into the CPU caches before they are used one by one.
 //!
-//! A value that is in none of its caches takes as long as a thousand instructions. A loop that decides something by each value waits for them in turn; one
-//! that only reads them has about twenty under way at a time.
+//! A cache miss costs as much as a thousand instructions. A loop that branches on each value waits for the
+//! misses in sequence, whereas a loop that only loads the values has about twenty in flight at a time.
 
 use std::hint::black_box;
 
-/// Values are fetched for so many rows at a time: they are still in the nearest cache when they are used.
+/// Number of rows whose values are prefetched at a time. It is small enough that they are still in the L1
+/// cache when they are used.
 pub const ROWS: usize = 128;
 
 /// Whether a vector is too large to be in the caches anyway.

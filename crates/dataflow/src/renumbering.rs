@@ -1,9 +1,10 @@
-//! Ids that stay when others go, numbered anew without gaps.
+//! Compacts ids: renumbers the retained ids without gaps after others were removed.
 //!
-//! Invariant: ids keep their order, so that what is kept by id in a vector moves together and never overtakes. Operators number
-//! their keys and rows, and keep what belongs to them in vectors; this is how they drop most of them at once.
+//! Operators number their keys and rows, and store the associated data in vectors; this is how they drop most
+//! of them at once. Invariant: ids keep their order, so a vector that is indexed by id can be compacted in
+//! place.
 
-/// Which ids stay, and what they are called from now on.
+/// Maps the retained ids to their new values.
 #[derive(Debug)]
 pub struct Renumbering {
     /// By old id; [`GONE`] where the id does not stay.

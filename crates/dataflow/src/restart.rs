@@ -51,7 +51,7 @@ impl RestartStrategy {
     }
 }
 
-/// The strategy with what it remembers.
+/// A restart strategy with its failure history.
 #[derive(Debug)]
 pub struct Restarts {
     strategy: RestartStrategy,

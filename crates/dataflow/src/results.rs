@@ -1,10 +1,14 @@
-//! The rows of a query, kept for a client that fetches them while the job runs.
+//! Buffers the results of a query for a client that fetches them while the job runs.
 //!
-//! Each batch is a frame with a position, counted from 0. Whoever asks for what comes from a position on has everything before it: that
-//! is forgotten. The end is a frame too, an empty one. Invariants: a frame is kept until the next one was asked for, so that a lost answer
-//! costs nothing; the job has not finished before the client has seen the end; and what is kept is bounded, since the job waits while nobody fetches.
+//! Each batch is a frame with a position, counted from 0, and an empty frame marks the end. Fetching from a
+//! position acknowledges all earlier frames, which are then dropped.
 //!
-//! An attempt of the sink begins anew, and its rows are other ones than those before: a client that has rows of another attempt is told so.
+//! Invariants: a frame is retained until the next one is requested, so a lost response is harmless. The job
+//! does not finish before the client has seen the end. The buffer is bounded, because the job is
+//! backpressured while the client does not fetch.
+//!
+//! Each attempt of the sink starts over with different rows. A client that has fetched rows of another
+//! attempt gets an error.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -18,16 +22,16 @@ use crate::error::{OperatorError, OperatorResult};
 use crate::operator::OperatorContext;
 use crate::sink::{Committable, Sink, SinkWriter};
 
-/// The job waits when as many bytes are kept.
+/// The job is backpressured when this many bytes are buffered.
 const CAPACITY_BYTES: usize = 4 << 20;
 
 /// A larger batch is cut into several frames.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// A row is no larger.
+/// Maximum size of a frame, and therefore of a row.
 const MAX_FRAME_BYTES: usize = 8 << 20;
 
-/// What a client asks for.
+/// A client's request for result frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The attempt that its earlier rows are of; `None`: it has none.
@@ -38,7 +42,7 @@ pub struct Request {
     pub max_bytes: u64,
 }
 
-/// What it gets.
+/// The response to a fetch request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Frames of this attempt, from the position that was asked for; none: there are none yet.
@@ -61,8 +65,8 @@ struct Kept {
     waker: Option<Arc<Signal>>,
 }
 
-/// The rows of one query, between the task of its sink and whoever fetches them. A sink of one subtask, which is all of its task: that waits for
-/// the client and blocks nothing.
+/// The results of one query, shared between its sink and the fetching client. The sink has one subtask and is
+/// the only operator of its task, so waiting for the client blocks no other operator.
 #[derive(Default, Clone)]
 pub struct Results(Arc<Mutex<Kept>>);
 
@@ -79,13 +83,14 @@ impl Results {
         let Some(attempt) = kept.attempt else { return Reply::NotYet };
         if request.attempt.is_some_and(|of| of != attempt) {
             return Reply::Refused(
-                "the query was started again, and its rows would come twice: run it again".into(),
+                "the query was restarted, and its rows would be duplicated; run it again".into(),
             );
         }
         let next = kept.first + kept.frames.len() as u64;
         if !(kept.first..=next).contains(&request.from) {
             return Reply::Refused(format!(
-                "there are no rows from position {} on: {} to {next} can be fetched; one client fetches the rows of a query, once",
+                "cannot fetch rows from position {}: positions {} to {next} are available; the \
+                 results of a query can be fetched only once, by one client",
                 request.from, kept.first
             ));
         }
@@ -244,7 +249,7 @@ mod tests {
         assert_eq!(texts(ask(&results, None, 0, 9)), ["a"]);
         let mut writer = begin(&results, 1);
         writer.write(batch(&["a"])).expect("taken");
-        assert!(matches!(ask(&results, Some(0), 1, 9), Reply::Refused(why) if why.contains("twice")));
+        assert!(matches!(ask(&results, Some(0), 1, 9), Reply::Refused(why) if why.contains("duplicated")));
         assert_eq!(texts(ask(&results, None, 0, 9)), ["a"], "who has had nothing begins with it");
     }
 

@@ -1,10 +1,10 @@
-//! A planned graph at another parallelism of its job, for graphs that nobody can plan anew.
+//! Rescales an already planned job graph, for jobs that cannot be planned again.
 //!
-//! Invariant: the same graph and the same parallelism give the same graph in every process.
+//! Invariant: the same graph and parallelism yield the same result in every process.
 
 use crate::graph::JobGraph;
 
-/// What becomes of a vertex when its job goes on at another parallelism.
+/// How a vertex's parallelism responds when its job is rescaled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Scaling {
     /// It was planned for the parallelism that it has: another one needs another plan.
@@ -28,13 +28,13 @@ impl JobGraph {
         }
         if let Some(planned) = self.vertices.iter().find(|vertex| vertex.scaling == Scaling::Planned) {
             return Err(format!(
-                "`{}` is SQL, which is planned for its parallelism: stop the job with a savepoint, and start the program from it with \
-                 --parallelism {parallelism}",
+                "`{}` is a SQL operator, which is planned for a fixed parallelism: stop the job with \
+                 a savepoint, and start the program from it with --parallelism {parallelism}",
                 planned.name
             ));
         }
         if with_job().next().is_none() {
-            return Err("each of its operators has a parallelism of its own (set_parallelism)".into());
+            return Err("all of its operators have an explicit parallelism (set_parallelism)".into());
         }
         for vertex in self.vertices.iter_mut().filter(|vertex| vertex.scaling == Scaling::WithJob) {
             vertex.parallelism = parallelism;

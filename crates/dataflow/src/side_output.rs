@@ -6,7 +6,7 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// The side outputs of one subtask that somebody is connected to.
+/// The side outputs of one subtask that have a consumer.
 #[derive(Clone, Default)]
 pub struct SideOutputs {
     queues: Rc<RefCell<Vec<Queue>>>,

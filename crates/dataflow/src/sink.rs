@@ -142,7 +142,7 @@ pub trait Sink<B>: Send + Sync {
 /// Name and fingerprint of the list state that holds a sink's committables.
 pub(crate) const COMMITTABLES: (&str, &str) = ("$committables", "committable v1");
 
-/// Name and fingerprint of the list state that holds what writers know.
+/// Name and fingerprint of the list state that holds the state of the sink writers.
 const WRITERS: (&str, &str) = ("$writers", "writer v1");
 
 /// What [`SinkWriter::state`] has given for the checkpoint from which a writer with this context begins.

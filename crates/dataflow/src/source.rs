@@ -20,7 +20,7 @@ pub struct Split {
     pub watermark: Timestamp,
 }
 
-/// The enumerator's answer to a reader that asks for work.
+/// The enumerator's response to a reader's split request.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Assignment {
     /// Read this.
@@ -44,7 +44,7 @@ pub trait SplitEnumerator: Send {
     fn snapshot(&self) -> OperatorResult<Vec<u8>>;
 }
 
-/// What a reader has to give right now.
+/// The result of polling a source reader.
 #[derive(Debug)]
 pub enum Poll<B> {
     /// Records of the split with this id (one that was added and has not ended).
@@ -131,7 +131,7 @@ pub trait Source<B>: Send + Sync {
     }
 }
 
-/// Finds the watermarks of a source: how a split's is found, and when it holds nobody back.
+/// Defines a source's watermarks: how they are generated for a split, and when a split counts as idle.
 pub trait WatermarkStrategy<B>: Send + Sync {
     /// The generator of one split. `restored` is the watermark that operators know already: of what was read of the split
     /// before, or of the splits that its reader has read before it; [`MIN_WATERMARK`] if there is none.
@@ -156,8 +156,8 @@ pub trait WatermarkStrategy<B>: Send + Sync {
     }
 }
 
-/// A group of sources that keep pace: a reader whose watermark is ahead of the group's smallest by more than `max_drift` reads
-/// nothing until the others have come closer. Idle readers, and those at their end, hold nobody back.
+/// The watermark alignment of a group of sources. A reader whose watermark is more than `max_drift` ahead of
+/// the group's minimum pauses until the others catch up. Idle and finished readers hold back no other reader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatermarkAlignment {
     /// Names the group, within the job.
@@ -168,7 +168,7 @@ pub struct WatermarkAlignment {
     pub update_interval: Duration,
 }
 
-/// A watermark within a batch: operators are told of it after the records before `row`, and before that record.
+/// A watermark within a batch. Operators receive it after the records before `row`, and before that record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cut {
     /// Index of the first record behind it.
@@ -177,7 +177,7 @@ pub struct Cut {
     pub watermark: Timestamp,
 }
 
-/// Finds the watermark in the batches of one split.
+/// Generates watermarks from the batches of one split.
 pub trait WatermarkGenerator<B> {
     /// The watermark after this batch, had it been all there is; `None` when it says nothing about time. May give the
     /// records their event times.

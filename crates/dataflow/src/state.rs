@@ -1,9 +1,9 @@
-//! What an operator hands to a checkpoint, and what it gets back.
+//! Snapshots and restores operator state.
 //!
-//! A snapshot is captured at the barrier on the task's thread, cheaply, and serialised later on another thread by
-//! the [`SnapshotFn`] that the operator returns: the closure owns what it captured. Keyed state is written by key
-//! group, so that it can be given to other subtasks when the parallelism changes; list state is one item after the
-//! other and is dealt out evenly.
+//! A snapshot is captured cheaply at the barrier, on the task's thread. The [`SnapshotFn`] that the operator
+//! returns owns the captured data, and serializes it later on another thread. Keyed state is written by key
+//! group, so that it can be redistributed when the parallelism changes. List state is a sequence of items,
+//! which are redistributed evenly.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -23,7 +23,7 @@ use crate::error::{OperatorError, OperatorResult};
 /// Serialises a captured snapshot. Runs off the task's thread.
 pub type SnapshotFn = Box<dyn FnOnce(&mut StateWriter) -> OperatorResult<()> + Send>;
 
-/// How the pieces of a state are dealt out on restore.
+/// How a state is redistributed among subtasks on restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StateKind {
@@ -35,10 +35,11 @@ pub enum StateKind {
     Union,
 }
 
-/// A key group and bytes that belong to it. Those of a restored state are parts of what was read, which all who need them share.
+/// A key group and a chunk of its serialized state. Restored frames are shared slices of the buffer that was
+/// read.
 pub type Frame = (u16, Bytes);
 
-/// Frames that stay where they are until somebody wants them.
+/// Frames that stay in checkpoint storage until they are needed.
 #[derive(Clone)]
 pub(crate) struct Stored {
     /// What can be read by itself: the key groups that each part has, and its bytes.
@@ -48,7 +49,7 @@ pub(crate) struct Stored {
     pub(crate) on_frame: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
-/// Gives the frames of the parts with these numbers.
+/// Reads the frames of the parts with the given indexes.
 pub(crate) type ReadParts = Arc<dyn Fn(&[usize]) -> OperatorResult<Vec<Frame>> + Send + Sync>;
 
 impl Stored {
@@ -100,7 +101,7 @@ pub(crate) fn of_last_checkpoint(write: SnapshotFn) -> SnapshotFn {
     })
 }
 
-/// Takes a state, or some key groups of it, before all is written.
+/// Receives a state, or some of its key groups, before the whole snapshot is written.
 pub(crate) type Take<'a> = &'a mut dyn FnMut(StateSegment) -> OperatorResult<()>;
 
 /// Where a [`SnapshotFn`] writes to.
@@ -235,7 +236,7 @@ impl<'a> StateWriter<'a> {
     }
 }
 
-/// The state of one operator that one subtask gets back: its key groups, its share of the lists.
+/// The restored state of one operator for one subtask: its key groups, and its share of the list states.
 #[derive(Debug, Default, Clone)]
 pub struct RestoredState {
     states: BTreeMap<(String, StateKind), Share>,

@@ -14,10 +14,10 @@ pub const MIN_WATERMARK: Timestamp = i64::MIN;
 /// The watermark after the last record of a bounded input: every window may fire.
 pub const MAX_WATERMARK: Timestamp = i64::MAX;
 
-/// Where the runtime reads the time, so that tests and simulations can set it.
+/// The runtime's source of time, which tests and simulations can replace.
 ///
-/// People and time servers set the wall clock, also back. What it shows is for people and for processing time; whatever waits, has an age
-/// or times out goes by the steady one.
+/// Administrators and time servers can set the wall clock, even backwards. It is used for display and for
+/// processing time. Waits, ages and timeouts use the monotonic (steady) clock.
 pub trait Clock: Send + Sync {
     /// Processing time now: the wall clock.
     fn now_ms(&self) -> Timestamp;
@@ -49,7 +49,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that moves only when told to.
+/// A clock that advances only when it is set explicitly.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     wall: AtomicI64,

@@ -1,11 +1,16 @@
-//! The checkpoint coordinator's core: decides when to trigger, when a checkpoint is complete, and when to give up.
+//! The checkpoint coordinator, a pure state machine that decides when to trigger, complete and abort
+//! checkpoints.
 //!
-//! Invariants: at most one checkpoint is in flight; ids only grow; `Write` follows the acknowledgement of every task,
-//! `Completed` follows `Write`; nothing is triggered while a region restarts, or
-//! tasks stand still behind the barrier of a rescale; after the final checkpoint there is none. Every
-//! barrier carries the newest configuration; one that no completed checkpoint holds yet causes a checkpoint of its own. What a
-//! user asks for comes before what is due; of a savepoint neither its failure nor its success says anything of the checkpoints
-//! that the job restarts from.
+//! Invariants:
+//!
+//! - At most one checkpoint is in flight, and ids increase monotonically.
+//! - `Write` follows the acknowledgement of every task, and `Completed` follows `Write`.
+//! - Nothing is triggered while a region restarts, while tasks are paused after a rescale barrier, or after
+//!   the final checkpoint.
+//! - Every barrier carries the newest configuration. A configuration that is in no completed checkpoint yet
+//!   triggers a checkpoint of its own.
+//! - User requests take priority over periodic checkpoints.
+//! - The success or failure of a savepoint has no bearing on the checkpoints from which the job restarts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +21,7 @@ use crate::graph::VertexId;
 use crate::live_config::ConfigSnapshot;
 use crate::time::Timestamp;
 
-/// A subtask, whatever its attempt.
+/// Identifies a subtask, independently of its attempt.
 pub type Subtask = (VertexId, usize);
 
 /// When to take checkpoints. Names are those of Flink's `execution.checkpointing.*`.
@@ -32,7 +37,7 @@ pub struct CoordinatorConfig {
     pub tolerable_failures: u32,
 }
 
-/// What happened.
+/// An input of the checkpoint coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// Time has passed.
@@ -59,7 +64,7 @@ pub enum Event {
     Requested(Request),
 }
 
-/// What to do.
+/// An action that the checkpoint coordinator requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// Snapshot the enumerators, then send the barrier to all sources.
@@ -95,20 +100,23 @@ impl InFlight {
     }
 }
 
-/// Changes of the configuration within this time after the start of a checkpoint share the next one; a longer `min-pause`
-/// does not hold a change back.
+/// Configuration changes within this time after the start of a checkpoint share the next checkpoint. A longer
+/// `min-pause` does not delay a change.
 pub const CHANGE_PAUSE_MS: i64 = 250;
 
-/// After a checkpoint that failed, a change does not cause another for so long; a periodic one takes it along.
+/// After a failed checkpoint, a configuration change triggers no new one for this long. A periodic checkpoint
+/// still includes the change.
 pub const CHANGE_RETRY_MS: i64 = 1_000;
 
-/// The state of a job that [stays](CheckpointCoordinator::staying) cannot be read before its first checkpoint, which comes no later than this.
+/// Maximum delay of the first checkpoint of a job that [serves its state](CheckpointCoordinator::staying).
+/// The state cannot be queried before that checkpoint.
 const FIRST_MS: i64 = 1_000;
 
-/// No periodic checkpoint begins so soon after a task was heard to restore: its barrier would hold up the rows that flow meanwhile.
+/// Periodic checkpoints are postponed for this long after a task reports that it is restoring, because the
+/// barrier would block the rows that flow during the restore.
 const RESTORING_MS: i64 = 1_000;
 
-/// The state machine.
+/// The state machine that triggers, completes and aborts a job's checkpoints.
 #[derive(Debug)]
 pub struct CheckpointCoordinator {
     config: CoordinatorConfig,
@@ -264,7 +272,7 @@ impl CheckpointCoordinator {
         let timed_out =
             |f: &InFlight| !f.writing && now_ms.saturating_sub(f.waits_from) >= self.config.timeout_ms;
         if self.in_flight.as_ref().is_some_and(timed_out) {
-            self.abort(format!("it took longer than {} ms", self.config.timeout_ms), now_ms, &mut effects);
+            self.abort(format!("it timed out after {} ms", self.config.timeout_ms), now_ms, &mut effects);
         }
         if self.in_flight.is_none() && !self.suspended && !self.done {
             if self.all_finished {
@@ -278,7 +286,7 @@ impl CheckpointCoordinator {
             }
         }
         if self.done || self.all_finished {
-            self.requests.refuse("the job has come to its end", &mut effects);
+            self.requests.refuse("the job has finished", &mut effects);
         }
         effects
     }

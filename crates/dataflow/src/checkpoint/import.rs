@@ -1,9 +1,11 @@
-//! How a job begins with what another one has left: a savepoint, or a checkpoint.
+//! Imports a savepoint, or another job's checkpoint, as a job's initial state.
 //!
-//! The job writes a checkpoint into its own lineage that refers to the savepoint's state, or has the checkpoint's state as its own. From
-//! then on it is restored as from any other. Invariant: what the job begins with belongs to somebody else, and is only read, unless it is
-//! claimed. A checkpoint may go as soon as the job has begun, since the job it is of may go on and replace it; a savepoint has to stay until
-//! the job has completed a checkpoint.
+//! The job writes a checkpoint into its own lineage that either refers to the savepoint's state or owns the
+//! checkpoint's state. It is then restored like any other checkpoint.
+//!
+//! Invariant: the source is read-only unless it is claimed. A source checkpoint may be deleted as soon as the
+//! job has started, since the job that wrote it may keep running and replace it. A savepoint must remain
+//! until the job has completed a checkpoint.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,7 +24,7 @@ use super::storage::{CheckpointStorage, MANIFEST, state_file};
 use crate::element::{BarrierKind, CheckpointId};
 use crate::error::Error;
 
-/// Read and written at once when state is copied.
+/// Chunk size for copying state.
 const COPY_BYTES: u64 = 8 << 20;
 
 /// Lets the lineage of `storage` begin with the savepoint or checkpoint that `path` names (see [`find`]). Doing it again does no harm. When
@@ -103,9 +105,9 @@ fn begin(
     Ok(manifest.checkpoint)
 }
 
-/// What is said of state that is not there.
-const GONE: &str =
-    "the file is gone; a running job deletes its older checkpoints: name the latest, or take a savepoint";
+/// The error text for a state file that no longer exists.
+const GONE: &str = "the file no longer exists; a running job deletes its older checkpoints, so specify the latest \
+     one or take a savepoint";
 
 impl CheckpointStorage {
     /// Gives the file `from` a name here as well, so that it stays when its other name is deleted: state is never changed once it is
@@ -120,7 +122,7 @@ impl CheckpointStorage {
         if let Some(to) = self.absolute(name) {
             match link(&source, &to) {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::debug!("{from} is copied, as it cannot be linked: {error}"),
+                Err(error) => tracing::debug!("cannot hard-link {from}, copying it instead: {error}"),
             }
         }
         if is_same_bucket(&source, FilePath::new(&self.location))
@@ -128,7 +130,7 @@ impl CheckpointStorage {
         {
             match self.runtime.block_on(store.copy(&key, &self.path(name))) {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::debug!("{from} is not copied by S3: {}", explain(&error)),
+                Err(error) => tracing::debug!("S3 server-side copy of {from} failed: {}", explain(&error)),
             }
         }
         let refused = |error: object_store::Error| self.read_error(from, explain(&error));

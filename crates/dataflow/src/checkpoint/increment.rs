@@ -1,11 +1,12 @@
-//! Checkpoints that name what earlier ones have written, instead of writing it again.
+//! Incremental checkpoints, which refer to the files of earlier checkpoints instead of rewriting them.
 //!
-//! The keyed state of a subtask is written whole once, and then in layers: each has all that is kept of the keys that have changed since the
-//! layer before, and the keys that are gone. Whoever reads it takes the layers in their order, and forgets what it has of a key when a later one
-//! brings it again.
+//! A subtask's keyed state is written in full once, and then as deltas (layers). Each delta holds the
+//! complete state of the keys that changed since the previous one, and tombstones for deleted keys. A restore
+//! applies the deltas in order, and a later delta replaces all earlier state of its keys.
 //!
-//! Invariant: a checkpoint builds on the latest that is complete, whose files stay until the next one is. What was captured for a checkpoint that did
-//! not complete is captured again. After a restart it builds on the one that was restored, where that has the state of this subtask for itself.
+//! Invariant: a checkpoint builds on the latest completed one, whose files are retained until the next one
+//! completes. Changes captured for a checkpoint that did not complete are captured again. After a restart, a
+//! checkpoint builds on the restored one if that stores this subtask's state separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -14,10 +15,10 @@ use super::manifest::{Manifest, StateEntry};
 use crate::channel::lock;
 use crate::element::CheckpointId;
 
-/// After so many layers all is written again: a restore reads each of them.
+/// Maximum number of deltas before a full checkpoint is written. A restore has to read each of them.
 const MOST_LAYERS: usize = 64;
 
-/// Less than this is written at once, whatever has changed: a file more costs as much.
+/// State smaller than this is always written in full, because an additional file costs as much.
 const LEAST_BYTES: u64 = 1 << 20;
 
 /// The state in which a delta lists the keys that were deleted.
@@ -68,7 +69,7 @@ fn live_bytes(entries: &[StateEntry]) -> u64 {
     operators.values().map(live).sum()
 }
 
-/// Parts of a checkpoint.
+/// The state entries of one checkpoint.
 #[derive(Debug, Clone)]
 pub struct Parts {
     /// The checkpoint.
@@ -77,11 +78,12 @@ pub struct Parts {
     pub entries: Vec<StateEntry>,
 }
 
-/// What a store has written, by checkpoint.
+/// The state entries that a store has written, by checkpoint.
 #[derive(Debug, Clone, Default)]
 struct Written(Arc<Mutex<BTreeMap<CheckpointId, Vec<StateEntry>>>>);
 
-/// How the checkpoints of a store build on one another. Time passes in turns: a new one begins with each checkpoint.
+/// Tracks how the incremental checkpoints of a store build on one another. Changes are stamped with a turn
+/// number, which advances with each checkpoint.
 #[derive(Debug, Default)]
 pub struct Increments {
     written: Written,
@@ -90,7 +92,7 @@ pub struct Increments {
     turn: u32,
 }
 
-/// What a checkpoint has to have.
+/// The range of changes that a checkpoint must contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Begun {
     /// All changes behind this turn; `None`: all state.
@@ -156,7 +158,7 @@ impl Written {
     }
 }
 
-/// What a checkpoint of a store builds on.
+/// The earlier checkpoints on which a store's incremental checkpoint builds.
 #[derive(Debug)]
 pub struct History {
     written: Written,

@@ -1,8 +1,9 @@
-//! Which operator of a job goes on with which state of a checkpoint that another version of the job has taken.
+//! Maps the state in a checkpoint to the operators of a changed version of the job.
 //!
-//! Invariant: state belongs to the operator with the same uid. What is left belongs to the one operator that means the same
-//! ([`Meaning`]); where there could be several, to none, and what belongs to none is reported as lost. So nothing is read as what it is
-//! not. The answer follows from graph and manifest alone: each process finds the same.
+//! Invariant: state belongs to the operator with the same uid. Remaining state belongs to the one operator
+//! with the same [`Meaning`]. If several operators match, none gets it, and unassigned state is reported as
+//! lost. State is therefore never misinterpreted. The mapping depends only on the graph and the manifest, so
+//! every process computes the same one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -16,7 +17,7 @@ use crate::element::CheckpointId;
 use crate::error::Error;
 use crate::graph::JobGraph;
 
-/// What the state of an operator means, whatever its job reads from and writes to.
+/// Describes the semantics of an operator's state, independently of the job's sources and sinks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Meaning {
     /// From the most exact to the most general. Operators that have one of them in common, at the same place, write and read the same
@@ -134,7 +135,7 @@ impl CheckpointStorage {
     }
 }
 
-/// What becomes of a checkpoint's state in a job.
+/// The result of matching a checkpoint's state against a job: which state is restored, lost or starts empty.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Fit {
     /// Operators that go on with their state, and its names.

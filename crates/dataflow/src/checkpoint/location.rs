@@ -1,4 +1,4 @@
-//! From a path that a user names to the checkpoint or savepoint that is meant.
+//! Resolves a user-specified path to a checkpoint or savepoint.
 
 use streamkeeper_files::disk::{self, Kind};
 use streamkeeper_files::path::is_remote;
@@ -10,10 +10,10 @@ use crate::config::without_scheme;
 use crate::element::CheckpointId;
 use crate::error::Error;
 
-/// An error message lists no more runs than this.
+/// Maximum number of runs that an error message lists.
 const MAX_LISTED_RUNS: usize = 3;
 
-/// What the user named to restore from.
+/// The checkpoint or savepoint that the user specified to restore from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
     /// A checkpoint of a run or a job.
@@ -85,14 +85,14 @@ pub fn locate(path: &std::path::Path) -> Result<Location, Error> {
         Err(error) if is_remote(path) && error.kind() != std::io::ErrorKind::NotFound => {
             return Err(fail(error.to_string()));
         }
-        _ => return Err(fail("there is no such directory".into())),
+        _ => return Err(fail("the directory does not exist".into())),
     }
     let path = disk::canonical(path).map_err(|e| fail(e.to_string()))?;
     let name =
         |p: &std::path::Path| p.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
     let parent = |p: &std::path::Path| p.parent().map(std::path::Path::to_path_buf).unwrap_or_default();
     if let Some(id) = name(&path).strip_prefix("chk-") {
-        let checkpoint = id.parse().map_err(|_| fail(format!("`{id}` is not a checkpoint's number")))?;
+        let checkpoint = id.parse().map_err(|_| fail(format!("`{id}` is not a valid checkpoint id")))?;
         let lineage = parent(&path);
         return Ok(Location { directory: parent(&lineage), lineage: name(&lineage), checkpoint });
     }
@@ -103,12 +103,12 @@ pub fn locate(path: &std::path::Path) -> Result<Location, Error> {
         let entries = entries.into_iter().map(|(name, _)| path.join(name));
         let lineages: Vec<_> = entries.filter(|p| disk::is_file(&p.join(POINTER))).collect();
         match lineages.as_slice() {
-            [] => return Err(fail("no completed checkpoint is in it".into())),
+            [] => return Err(fail("the directory contains no completed checkpoint".into())),
             [only] => only.clone(),
             many => {
                 let names: Vec<String> = many.iter().take(MAX_LISTED_RUNS).map(|run| name(run)).collect();
                 return Err(fail(format!(
-                    "it holds checkpoints of {} runs; name one of its directories, such as {}",
+                    "it contains checkpoints of {} runs; specify one of its subdirectories, such as {}",
                     many.len(),
                     names.join(" or ")
                 )));
@@ -119,6 +119,6 @@ pub fn locate(path: &std::path::Path) -> Result<Location, Error> {
     let pointer = CheckpointStorage::directory(&directory, &lineage)?.load().map_err(fail)?;
     let checkpoint = pointer
         .and_then(|p| p.retained.last().copied())
-        .ok_or_else(|| fail("no completed checkpoint is in it".into()))?;
+        .ok_or_else(|| fail("the directory contains no completed checkpoint".into()))?;
     Ok(Location { directory, lineage, checkpoint })
 }

@@ -15,12 +15,12 @@ use crate::live_config::ConfigSnapshot;
 use crate::state::{Frame, StateKind, StateSegment};
 use crate::time::Timestamp;
 
-/// The version of a checkpoint that stands by itself.
+/// The manifest version of a full checkpoint.
 pub const VERSION: u32 = 1;
-/// The version of one whose state is in [layers](super::increment).
+/// The manifest version of an [incremental](super::increment) checkpoint.
 const LAYERED: u32 = 2;
 
-/// What a checkpoint consists of.
+/// A checkpoint's metadata and the list of its state entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// [`VERSION`], or 2 where state is in layers, which builds that know only the first would take for one.
@@ -57,7 +57,7 @@ pub struct Manifest {
     pub states: Vec<StateEntry>,
 }
 
-/// Where a job has its first state from.
+/// The savepoint or checkpoint from which a job got its initial state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The directory of a savepoint, or `chk-<n>` of another lineage.
@@ -107,7 +107,7 @@ impl StateEntry {
     }
 }
 
-/// With this begins the `_metadata` of Flink's checkpoints and savepoints.
+/// The magic number of the `_metadata` file of Flink's checkpoints and savepoints.
 const OF_FLINK: [u8; 4] = 0x4960_672d_u32.to_be_bytes();
 
 impl Manifest {
@@ -132,11 +132,13 @@ impl Manifest {
     /// Says what is wrong with the text.
     pub fn decode(text: impl AsRef<[u8]>) -> Result<Self, String> {
         if text.as_ref().starts_with(&OF_FLINK) {
-            return Err("it is Apache Flink's, whose state cannot be read here. The job can begin at the same place of its input instead: \
-                        docs/from-flink.md, A running job"
-                .into());
+            return Err(
+                "it was written by Apache Flink, whose state format is not supported. Start the job from \
+             the same input position instead: see docs/from-flink.md, A running job"
+                    .into(),
+            );
         }
-        let text = std::str::from_utf8(text.as_ref()).map_err(|e| format!("the manifest is damaged: {e}"))?;
+        let text = std::str::from_utf8(text.as_ref()).map_err(|e| format!("the manifest is corrupt: {e}"))?;
         let mut lines = text.lines();
         let (json, crc) = match (lines.next(), lines.next().and_then(|l| l.strip_prefix("crc32 "))) {
             (Some(json), Some(crc)) => (json, crc),
@@ -144,7 +146,7 @@ impl Manifest {
         };
         let actual = crc32fast::hash(json.as_bytes());
         if u32::from_str_radix(crc, 16) != Ok(actual) {
-            return Err(format!("the manifest is damaged: its checksum is {actual:08x}, it says {crc}"));
+            return Err(format!("the manifest is corrupt: its checksum is {actual:08x}, expected {crc}"));
         }
         let version = serde_json::from_str::<serde_json::Value>(json).map_err(|e| e.to_string())?;
         match version.get("v").and_then(serde_json::Value::as_u64) {
@@ -155,7 +157,7 @@ impl Manifest {
                 ));
             }
         }
-        serde_json::from_str(json).map_err(|e| format!("the manifest cannot be understood: {e}"))
+        serde_json::from_str(json).map_err(|e| format!("cannot parse the manifest: {e}"))
     }
 }
 
@@ -184,7 +186,7 @@ pub fn encode_frames(segment: &StateSegment) -> Result<Vec<u8>, String> {
 pub fn decode_frames(state: &Bytes) -> Result<Vec<Frame>, String> {
     let (mut frames, mut bytes) = (Vec::new(), state.as_ref());
     while !bytes.is_empty() {
-        let truncated = || "the state ends within a frame".to_owned();
+        let truncated = || "the state is truncated in the middle of a frame".to_owned();
         let (key_group, rest) = bytes.split_first_chunk::<2>().ok_or_else(truncated)?;
         let (length, rest) = rest.split_first_chunk::<4>().ok_or_else(truncated)?;
         let (frame, rest) =
@@ -227,7 +229,7 @@ pub(super) mod tests {
         }
         assert!(Manifest::decode(text.replace("\"checkpoint\":3", "\"checkpoint\":4")).is_err());
         let of_flink = Manifest::decode(b"\x49\x60\x67\x2d\x00\x00\x00\x06\xff");
-        assert!(of_flink.is_err_and(|reason| reason.contains("Apache Flink's")));
+        assert!(of_flink.is_err_and(|reason| reason.contains("written by Apache Flink")));
     }
 
     #[test]

@@ -1,12 +1,14 @@
-//! Checkpoints: when they are taken ([`coordinator`], pure), what they look like ([`manifest`]), and where they are
-//! kept ([`storage`]); [`savepoint`]s, which belong to the user; what a user can name ([`location`]), and how a job begins with it
-//! ([`import`]); which operator of a changed job goes on with which state ([`inherit`]).
+//! Checkpointing: scheduling ([`coordinator`], pure), the metadata format ([`manifest`]), [`storage`], and
+//! user-owned [`savepoint`]s. [`location`] resolves a restore path, [`import`] starts a job from it, and
+//! [`inherit`] maps state to the operators of a changed job.
 //!
-//! A lineage has one owner. A run without a cluster holds a `lease`, is fenced by the `pointer`, and is succeeded by `takeover`.
-//! `references` checks the files that a checkpoint refers to.
+//! A lineage (the sequence of a job's checkpoints) has one owner. A run without a cluster holds a `lease`, is
+//! fenced by the `pointer`, and is succeeded through `takeover`. `references` checks the files that a
+//! checkpoint refers to.
 //!
-//! A checkpoint becomes durable in this order, each step before the next: state, manifest, pointer, sinks' commits. What
-//! the pointer names is complete; anything else in the directory is garbage of an attempt that died.
+//! A checkpoint becomes durable in this order, each step before the next: state, manifest, pointer, sink
+//! commits. Only checkpoints that the pointer lists are complete; anything else in the directory is garbage
+//! from a failed attempt.
 
 pub mod coordinator;
 pub mod import;

@@ -1,10 +1,11 @@
-//! Large keyed state in parts.
+//! Splits large keyed state into parts that can be read independently.
 //!
-//! Invariant: a key group is in one part, so that who needs only some key groups reads little else.
+//! Invariant: a key group is in exactly one part, so a subtask that needs only some key groups reads little
+//! else.
 
 use crate::state::{StateKind, StateSegment};
 
-/// Keyed state that takes more is written in parts that can be read one by one.
+/// Keyed state larger than this is written in parts that can be read individually.
 pub(crate) const PART_BYTES: usize = 4 << 20;
 
 /// A state by runs of key groups of about [`PART_BYTES`], so that who needs only some of them reads little else. Frames of a key group stay

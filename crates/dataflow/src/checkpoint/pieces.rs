@@ -1,4 +1,5 @@
-//! An object that is written in pieces, and is there when it is finished.
+//! Writes an object in chunks, by multipart upload where needed. The object becomes visible only when it is
+//! finished.
 
 use bytes::Bytes;
 use object_store::path::Path;
@@ -6,9 +7,9 @@ use object_store::{ObjectStore, ObjectStoreExt, PutPayload, Result, WriteMultipa
 
 use super::storage::CheckpointStorage;
 
-/// S3 takes an object of this size in one request; in parts it takes three and more.
+/// Maximum size of an object that is uploaded to S3 in one request. A multipart upload takes at least three.
 const AT_ONCE_BYTES: usize = 16 << 20;
-/// Parts that are on their way to S3 at the same time.
+/// Maximum number of parts that are uploaded to S3 concurrently.
 const PARTS: usize = 4;
 
 pub(super) struct Pieces<'a> {

@@ -1,9 +1,9 @@
-//! The pointer of a lineage, which says which checkpoints are complete. A run without a cluster stores it beside the
-//! checkpoints, where it also fences former owners.
+//! The checkpoint pointer, which lists the completed checkpoints of a lineage. A run without a cluster stores
+//! it next to the checkpoints, where it also fences former owners.
 //!
-//! Invariant: the pointer file names the owner of the lineage, and only that owner writes or restores checkpoints. In S3 the
-//! file is replaced by compare-and-swap, and the names of state files contain their writer. In a directory the owner's
-//! [lock](super::lease) excludes other writers.
+//! Invariant: the pointer file identifies the owner of the lineage, and only that owner writes or restores
+//! checkpoints. In S3 the file is replaced by compare-and-swap, and the names of state files contain their
+//! writer. In a local directory the owner's [lock](super::lease) excludes other writers.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ use crate::fault;
 
 pub(super) const POINTER: &str = "_latest";
 
-/// Which checkpoints of a lineage are complete, the latest last.
+/// The completed checkpoints of a lineage, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pointer {
     /// Format version, 1.
@@ -36,7 +36,7 @@ pub struct Pointer {
     pub kept: Vec<CheckpointId>,
 }
 
-/// Where the pointer to the latest checkpoint is kept. `publish` makes a checkpoint count.
+/// Stores the pointer to the latest checkpoint. A checkpoint is complete once `publish` succeeds.
 pub trait CheckpointStore: Send + Sync {
     /// The pointer, if a checkpoint was ever completed.
     ///
@@ -76,7 +76,8 @@ impl PointerFile {
     }
 }
 
-/// Whether a storage owns its lineage. It does from its takeover, or from the first pointer that it writes.
+/// Tracks whether a storage owns its lineage. Ownership starts with a takeover, or with the first pointer
+/// that the storage writes.
 pub(super) struct Ownership {
     /// A random id that distinguishes this storage from all others.
     pub(super) writer: String,
@@ -117,8 +118,7 @@ impl Ownership {
     }
 }
 
-const FENCED: &str =
-    "another process has gone on with this run and owns its checkpoints; this process is fenced";
+const FENCED: &str = "another process has resumed this run and owns its checkpoints; this process is fenced";
 
 /// Why something cannot be read, without what it would have been read for.
 fn reason(error: Error) -> String {
@@ -206,7 +206,7 @@ impl CheckpointStorage {
             Err(error) => return Err(format!("cannot read {location}: {}", explain(&error))),
         };
         let file: PointerFile = serde_json::from_slice(&text)
-            .map_err(|e| format!("{location} is damaged ({e}); name a checkpoint directory instead"))?;
+            .map_err(|e| format!("{location} is corrupt ({e}); specify a checkpoint directory instead"))?;
         if file.pointer.v != VERSION {
             return Err(format!("{location} has version {}; this build reads {VERSION}", file.pointer.v));
         }

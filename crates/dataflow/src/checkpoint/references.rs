@@ -12,7 +12,7 @@ use crate::error::Error;
 /// In S3, more files than this are checked with one listing instead of one request each.
 const MAX_HEAD_REQUESTS: usize = 4;
 
-/// The files that state entries refer to.
+/// The result of checking the files that state entries refer to.
 #[derive(Debug)]
 pub(crate) enum References {
     /// All are there. Their total size includes parts that the entries do not refer to.
@@ -65,8 +65,10 @@ impl CheckpointStorage {
                     bytes += size;
                     continue;
                 }
-                Some(size) => format!("the file is truncated: it has {size} bytes, the manifest names {end}"),
-                None => "the file is missing, the manifest names it".into(),
+                Some(size) => {
+                    format!("the file is truncated: it has {size} bytes, but the manifest expects {end}")
+                }
+                None => "the file is missing, but the manifest refers to it".into(),
             };
             return Ok(References::Broken(self.read_error(object, reason)));
         }

@@ -1,20 +1,20 @@
-//! Checkpoints that a user has asked for and that have not begun: pure.
+//! The queue of user-requested checkpoints and savepoints that have not been triggered yet. It does no I/O.
 //!
-//! Invariants: no more than [`MAX_REQUESTS`] wait; each request is answered once, with its checkpoint or with the reason why there
-//! is none.
+//! Invariants: at most [`MAX_REQUESTS`] requests are queued. Each request gets exactly one response: its
+//! checkpoint, or the reason for the failure.
 
 use std::collections::VecDeque;
 
 use crate::checkpoint::coordinator::Effect;
 use crate::element::BarrierKind;
 
-/// So many wait at most; more are refused.
+/// Maximum number of queued requests. Further requests are rejected.
 pub const MAX_REQUESTS: usize = 16;
 
-/// Names a request to whoever made it.
+/// Identifies a request to the caller that made it.
 pub type RequestId = u64;
 
-/// What a user asks for: a checkpoint, a savepoint, or the job's end with one.
+/// A user's request for a checkpoint, a savepoint, or a stop with a savepoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     /// Comes back with the answer.
@@ -25,7 +25,7 @@ pub struct Request {
     pub savepoint: Option<String>,
 }
 
-/// Those that wait, in the order in which they came.
+/// The queued requests, in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct Requests(VecDeque<Request>);
 
@@ -33,7 +33,8 @@ impl Requests {
     /// Takes a request; the effect refuses it.
     pub(super) fn add(&mut self, request: Request) -> Option<Effect> {
         if self.0.len() >= MAX_REQUESTS {
-            let reason = format!("{MAX_REQUESTS} savepoints and checkpoints wait already; ask again later");
+            let reason =
+                format!("{MAX_REQUESTS} savepoint and checkpoint requests are already queued; retry later");
             return Some(Effect::Answered(request.id, Err(reason)));
         }
         self.0.push_back(request);

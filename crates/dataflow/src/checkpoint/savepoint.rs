@@ -1,8 +1,8 @@
-//! Savepoints: checkpoints in a directory of the user's.
+//! Savepoints: checkpoints in a user-owned directory.
 //!
-//! A savepoint is one directory with a manifest and the state that it names, by names relative to it: it can be moved and copied. It is
-//! complete when its manifest is there; a directory without one is of a savepoint that was given up. How a job begins with one is in
-//! [`import`](super::import).
+//! A savepoint is one directory with a manifest and the state files, which the manifest refers to by relative
+//! path, so the directory can be moved and copied. It is complete once its manifest exists; a directory
+//! without one belongs to an aborted savepoint. [`import`](super::import) starts a job from a savepoint.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ pub fn read(path: &Path) -> Result<Manifest, Error> {
     match disk::read(&path.join(MANIFEST)) {
         Ok(text) => Manifest::decode(text).map_err(fail),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            Err(fail(format!("it is no savepoint: it has no file {MANIFEST}")))
+            Err(fail(format!("it is not a savepoint: the file {MANIFEST} is missing")))
         }
         Err(e) => Err(fail(e.to_string())),
     }
@@ -79,7 +79,7 @@ pub fn dispose(path: &Path) -> Result<(), Error> {
     let fail = |reason: String| Error::CheckpointRead { location: path.display().to_string(), reason };
     read(path)?;
     if !is_savepoint(path) {
-        return Err(fail("it is no savepoint but a checkpoint, which its job may need".into()));
+        return Err(fail("it is not a savepoint but a checkpoint, which its job may still need".into()));
     }
     disk::remove_file(&path.join(MANIFEST)).map_err(|e| fail(e.to_string()))?;
     remove_state(path).map_err(|e| fail(e.to_string()))
@@ -93,7 +93,7 @@ pub(crate) fn abandon(path: &str) {
         _ => remove_state(&path),
     };
     if let Err(e) = removed {
-        tracing::warn!("what was written of the savepoint {} stays there: {e}", path.display());
+        tracing::warn!("cannot delete the incomplete savepoint {}: {e}", path.display());
     }
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn abandon_state(path: &str, writer: &str) {
     let path = Path::new(path);
     match disk::remove_file(&path.join(state_name(writer))) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            tracing::warn!("what was written of the savepoint {} stays there: {e}", path.display());
+            tracing::warn!("cannot delete the incomplete savepoint {}: {e}", path.display());
         }
         // Others may have written as well.
         _ => drop(disk::remove_directory(path)),

@@ -1,6 +1,8 @@
-//! The state that one process has of a checkpoint, as one object that is written while operators still hand over theirs.
+//! Writes one process's state for a checkpoint as a single object, streaming it while operators are still
+//! serializing theirs.
 //!
-//! In memory each part is an object of its own. There an object is one piece, and to put a large one together would take its memory twice.
+//! With in-memory storage each part is a separate object, because objects are contiguous there and assembling
+//! a large one would double its memory use.
 
 use std::sync::atomic::Ordering;
 

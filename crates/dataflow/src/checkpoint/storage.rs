@@ -30,13 +30,15 @@ pub(crate) const MANIFEST: &str = "_metadata";
 #[doc(hidden)]
 pub const OWNER_FILE: &str = "_owner";
 
-/// State of which every checksum is checked before a job begins with it: a second's work.
+/// Up to this much state has all its checksums verified before a job starts from it. That takes about a
+/// second.
 const MAX_VERIFIED_BYTES: u64 = 256 << 20;
 
-/// A part of keyed state that is at least this large is read when an operator takes it in: so a restore needs little more memory than the state.
+/// Parts of keyed state of at least this size are read lazily, when an operator loads them. A restore then
+/// needs little more memory than the state itself.
 const READ_LATER_BYTES: u64 = 1 << 20;
 
-/// So much of it is read at once.
+/// Chunk size for reading state lazily.
 const READ_BYTES: u64 = 16 << 20;
 
 /// The state to restore a job from.
@@ -122,7 +124,7 @@ impl CheckpointStorage {
             .max_blocking_threads(1)
             .enable_time()
             .build()
-            .map_err(|e| Error::InvalidJob(format!("the checkpoint writer cannot start: {e}")))?;
+            .map_err(|e| Error::InvalidJob(format!("cannot start the checkpoint writer: {e}")))?;
         let (root, lineage) = (Path::ROOT, lineage.to_owned());
         let ownership = Ownership::default();
         Ok(Self {
@@ -285,7 +287,7 @@ impl CheckpointStorage {
             };
             let (stored, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(waits);
             let Some(parts) = self.get_parts(object, &entries)? else {
-                return Err(self.read_error(object, "the file is missing, the manifest names it"));
+                return Err(self.read_error(object, "the file is missing, but the manifest refers to it"));
             };
             let from = |entries| Some(Parts { checkpoint, entries });
             for (entry, bytes) in entries.into_iter().zip(parts) {
@@ -315,7 +317,7 @@ impl CheckpointStorage {
         entries.sort_by_key(|entry| &entry.object);
         entries.into_iter().map(|entry| {
             let bytes = self.get_parts(&entry.object, &[entry])?.and_then(|mut parts| parts.pop());
-            let missing = "the file is missing, the manifest names it";
+            let missing = "the file is missing, but the manifest refers to it";
             let bytes = bytes.ok_or_else(|| self.read_error(&entry.object, missing))?;
             self.segment(entry, decode_frames(&self.checked(entry, bytes)?))
         })
@@ -343,7 +345,7 @@ impl CheckpointStorage {
         let text = self.get(&name)?.ok_or_else(|| {
             self.read_error(
                 &name,
-                "there is no such checkpoint; name one that completed, or start without it",
+                "the checkpoint does not exist; specify a completed checkpoint, or start without one",
             )
         })?;
         Manifest::decode(text).map_err(|reason| self.read_error(&name, reason))
@@ -357,7 +359,8 @@ impl CheckpointStorage {
             let end = entry.offset.checked_add(entry.length).filter(|end| *end <= size);
             let Some(end) = end else {
                 let reason = format!(
-                    "the file is truncated: it has {size} bytes, the state is at {} with {} bytes",
+                    "the file is truncated: it has {size} bytes, but the state is at offset {} with \
+                     {} bytes",
                     entry.offset, entry.length
                 );
                 return Err(self.state_error(entry, reason));
@@ -404,7 +407,8 @@ impl CheckpointStorage {
 
     fn state_error(&self, entry: &StateEntry, reason: String) -> Error {
         let what = format!("state `{}` of operator {}", entry.name, entry.uid);
-        let advice = "restore another checkpoint by naming it, if output since then may repeat";
+        let advice =
+            "restore another checkpoint by its path, if duplicate output since that checkpoint is acceptable";
         self.read_error(&entry.object, format!("{what}: {reason}; {advice}"))
     }
 
@@ -412,7 +416,7 @@ impl CheckpointStorage {
     fn reading(self: Arc<Self>, entries: Vec<StateEntry>) -> ReadParts {
         Arc::new(move |wanted: &[usize]| {
             let wanted: Vec<&StateEntry> = wanted.iter().map(|at| &entries[*at]).collect();
-            let gone = || self.state_error(&entries[0], "the file is gone".into());
+            let gone = || self.state_error(&entries[0], "the file no longer exists".into());
             let parts = self.get_parts(&entries[0].object, &wanted).and_then(|parts| parts.ok_or_else(gone));
             let mut frames = Vec::new();
             for (entry, bytes) in wanted.into_iter().zip(parts.map_err(OperatorError::recoverable)?) {
@@ -430,7 +434,7 @@ impl CheckpointStorage {
         if crc == entry.crc32 {
             return Ok(bytes);
         }
-        let reason = format!("its checksum is {crc:08x}, the manifest says {:08x}", entry.crc32);
+        let reason = format!("its checksum is {crc:08x}, but the manifest expects {:08x}", entry.crc32);
         Err(self.state_error(entry, reason))
     }
 
@@ -480,7 +484,7 @@ impl CheckpointStorage {
                 // Somebody has removed it, so it needs nothing.
                 Err(_) if matches!(self.size(&self.object(other, MANIFEST)), Ok(None)) => {}
                 Err(error) => {
-                    tracing::warn!("old checkpoints stay as garbage, which `gc` finds: {error}");
+                    tracing::warn!("cannot delete old checkpoints; `gc` will find them: {error}");
                     return;
                 }
             }
@@ -553,7 +557,7 @@ impl CheckpointStorage {
         if let Some(origin) = origin.filter(|origin| with_claimed && origin.claimed)
             && let Err(error) = super::import::dispose(&origin)
         {
-            tracing::warn!("{}, which was claimed, is not removed: {error}", origin.path.display());
+            tracing::warn!("cannot delete {}, which was claimed: {error}", origin.path.display());
         }
         let needed: BTreeSet<Path> = needed.iter().map(|name| self.path(name)).collect();
         self.delete_where(checkpoint, |path| !needed.contains(path));

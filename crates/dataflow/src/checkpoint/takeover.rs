@@ -81,7 +81,7 @@ impl CheckpointStorage {
         if let Some(fork) = superseded(&file) {
             return Ok(fork);
         }
-        let checkpoint = named.or(file.latest()).ok_or_else(|| failed("it names no checkpoint".into()))?;
+        let checkpoint = named.or(file.latest()).ok_or_else(|| failed("it lists no checkpoint".into()))?;
         let manifest = self.manifest(checkpoint)?;
         self.verify(&manifest)?;
 

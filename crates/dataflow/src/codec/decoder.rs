@@ -109,9 +109,9 @@ impl<'de> Decoder<'de> {
     /// Rejects a number that the visitor of a float would round.
     fn reject_rounding(&self, float: &str, inexact: &[Tag]) -> Result<()> {
         match self.peek()? {
-            tag if inexact.contains(&tag) => {
-                Err(CodecError::new(format_args!("it was {tag:?}, which does not fit into {float}")))
-            }
+            tag if inexact.contains(&tag) => Err(CodecError::new(format_args!(
+                "the stored type is {tag:?}, which does not fit into {float}"
+            ))),
             _ => Ok(()),
         }
     }

@@ -145,7 +145,7 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8], tagged: bool) -> R
     }
     let (value, rest) = postcard::take_from_bytes::<T>(bytes)?;
     if !rest.is_empty() {
-        return Err(CodecError::new("it writes more than it reads"));
+        return Err(CodecError::new("it serializes more data than it deserializes"));
     }
     let mut again = Vec::with_capacity(bytes.len());
     value.serialize(&mut Encoder::<false>::new(&mut again, &Arities::default()))?;

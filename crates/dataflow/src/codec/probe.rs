@@ -1,6 +1,8 @@
-//! A deserializer that learns what it is asked for, and answers with made-up values.
+//! A probing deserializer that records what a type's `Deserialize` requests, and responds with synthetic
+//! values.
 //!
-//! It behaves like the positional format: structs are sequences, enums are numbered, nothing is self-describing.
+//! It behaves like the positional format: structs are sequences, enums are numbered, and nothing is
+//! self-describing.
 
 use std::any::type_name;
 use std::collections::HashMap;
@@ -14,16 +16,16 @@ use serde::de::{
 
 use super::shape::{NUMBERS, Shape, TEXTS};
 
-/// A tuple of more parts is taken to be an array.
+/// A tuple with more elements than this is treated as an array.
 const MAX_TUPLE: usize = 16;
 
-/// How deep a type is followed.
+/// Maximum nesting depth to which a type is probed.
 const MAX_DEPTH: usize = 48;
 
-/// How many parts of types are asked for in one run.
+/// Maximum number of values that are requested in one probing run.
 const MAX_PARTS: u64 = 20_000;
 
-/// What all probes of a type share.
+/// The state shared by all probes of one type.
 #[derive(Default)]
 pub(super) struct Trace {
     /// The types that are being asked for, from the outermost on.
@@ -50,7 +52,7 @@ struct AliasedEnum {
     variants: usize,
 }
 
-/// What is known of the names of a struct's fields.
+/// The known field names and aliases of a struct.
 #[derive(Default)]
 struct Names {
     /// Further names of fields.
@@ -243,7 +245,7 @@ fn named<'de, V: Visitor<'de>>(
     }
 }
 
-/// The fields of a struct, each under one name.
+/// Supplies the fields of a struct, each under one of its names.
 struct Named<'a> {
     identity: &'static str,
     fields: std::slice::Iter<'static, &'static str>,
@@ -295,7 +297,7 @@ impl<'de, 'a, I: Iterator<Item = &'a mut Shape>> SeqAccess<'de> for Parts<'_, I>
     }
 }
 
-/// Elements of one shape.
+/// Supplies sequence elements that all have the same shape.
 struct Same<'a> {
     shape: &'a mut Shape,
     left: usize,

@@ -1,8 +1,8 @@
-//! What is known of a type's encoding.
+//! Describes the serialized structure of a type, as discovered by probing.
 
 use std::fmt::{Display, Formatter, Result};
 
-/// A type's encoding, as far as it was seen.
+/// The serialized structure of a type, as far as probing has discovered it.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Shape {
     Unseen,
@@ -90,7 +90,7 @@ impl Shape {
     }
 }
 
-/// Texts that many types accept: nothing, times, numbers, addresses.
+/// Sample strings that many types accept: empty, timestamps, numbers and addresses.
 pub(super) const TEXTS: [&str; 9] = [
     "",
     "a",
@@ -103,7 +103,7 @@ pub(super) const TEXTS: [&str; 9] = [
     "00000000-0000-0000-0000-000000000000",
 ];
 
-/// Numbers that many types accept.
+/// Sample numbers that many types accept.
 pub(super) const NUMBERS: [u8; 3] = [1, 0, 2];
 
 /// How many different values a plain value can be given.

@@ -1,4 +1,5 @@
-//! Learns how a type is encoded, by running its `Deserialize` on made-up values ([`probe`](super::probe)) and writing the results back.
+//! Discovers how a type is encoded, by running its `Deserialize` on synthetic values
+//! ([`probe`](super::probe)) and serializing the results again.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -1,15 +1,16 @@
-//! The settings of every job, and of what each process needs for jobs. Names are Flink's, and for ZooKeeper's clients theirs.
+//! Declares the configuration options of jobs, and of the processes that run them. Keys use Flink's names, or
+//! ZooKeeper's for ZooKeeper client options.
 
 use super::setting::{Kind, Setting, ignored, setting};
 use super::{memory, *};
 use crate::key_group::MAX_MAX_PARALLELISM;
 
-/// All of this file.
+/// All settings that this module declares.
 pub(super) const ALL: &[&[Setting]] = &[JOBS, RESTARTS, ZOOKEEPER, ZOOKEEPER_CLIENT, TASKS, memory::SETTINGS];
 
 const MOST: i64 = MAX_MAX_PARALLELISM as i64;
 
-/// How a job runs, and its checkpoints.
+/// Job execution and checkpointing settings.
 pub const JOBS: &[Setting] = &[
     setting("parallelism.default", Kind::Integer(1, MOST), "1", "subtasks per task; `-p` for short"),
     setting("pipeline.name", Kind::Text, "", "the job's name").otherwise("`insert-into_<tables>`"),
@@ -17,10 +18,15 @@ pub const JOBS: &[Setting] = &[
         "pipeline.max-parallelism",
         Kind::Integer(1, MOST),
         "",
-        "number of key groups; cannot change while the state is kept",
+        "number of key groups; cannot change while state is retained",
     )
     .otherwise("128"),
-    setting("execution.runtime-mode", Kind::OneOf(&["streaming", "automatic"]), "streaming", "SQL has [more](#sql)"),
+    setting(
+        "execution.runtime-mode",
+        Kind::OneOf(&["streaming", "automatic"]),
+        "streaming",
+        "SQL supports [more modes](#sql)",
+    ),
     setting(
         "execution.buffer-timeout.interval",
         Kind::Duration,
@@ -32,45 +38,48 @@ pub const JOBS: &[Setting] = &[
         CHECKPOINT_INTERVAL,
         Kind::Duration,
         "",
-        "time between checkpoints; `0`: there are none. Where it is not set, a job that may not end and writes to files or znodes takes one every \
-         3 s, since they show nothing otherwise; any other has only the one at its end",
+        "interval between checkpoints; `0` disables them. If unset, a potentially unbounded job that \
+         writes to files or znodes takes one every 3 s, because its output is otherwise not visible; \
+         any other job takes only a final checkpoint",
     ),
     setting(
         "execution.checkpointing.dir",
         Kind::Directory,
         "",
-        "where checkpoints are kept, to survive a crash. In a cluster: a directory that all processes can reach, or one in [S3](#s3)",
+        "where checkpoints are stored, to survive a crash. In a cluster: a directory shared by all \
+         processes, or one in [S3](#s3)",
     )
     .or_by(&["state.checkpoints.dir"]),
     setting(
         "execution.checkpointing.timeout",
         Kind::Duration,
         "10 min",
-        "a checkpoint that takes longer is abandoned",
+        "a checkpoint that takes longer is aborted",
     ),
     setting(
         "execution.checkpointing.min-pause",
         Kind::Duration,
         "0 ms",
-        "least time between the end of one checkpoint and the start of the next",
+        "minimum time between the end of one checkpoint and the start of the next",
     ),
     setting(
         "execution.checkpointing.tolerable-failed-checkpoints",
         Kind::Integer(0, 1_000_000),
         "0",
-        "how many may fail in a row before the tasks restart",
+        "number of consecutive checkpoint failures tolerated before the tasks restart",
     ),
     setting(
         "execution.checkpointing.num-retained",
         Kind::Integer(1, 1000),
         "1",
-        "how many complete checkpoints are kept; jobs that write to Kafka exactly once keep 2 at least ([kafka.md](kafka.md#exactly-once))",
+        "number of completed checkpoints to retain; jobs that write to Kafka exactly once retain at \
+         least 2 ([kafka.md](kafka.md#exactly-once))",
     ),
     setting(
         INCREMENTAL,
         Kind::Boolean,
         "true",
-        "checkpoints write only [what has changed](operations.md#state-and-memory)",
+        "checkpoints write only [the state that changed](operations.md#state-and-memory)",
     )
     .or_by(&["state.backend.incremental"]),
     setting(
@@ -78,19 +87,15 @@ pub const JOBS: &[Setting] = &[
         Kind::OneOf(&[NO_EXTERNALIZED, DELETE_ON_CANCELLATION, RETAIN_ON_CANCELLATION]),
         // Flink's default keeps nothing of a job that has failed either.
         DELETE_ON_CANCELLATION,
-        "whether the checkpoints of a cluster's job outlive it ([operations.md](operations.md#retained-checkpoints))",
+        "whether checkpoints are retained after a cluster job ends \
+         ([operations.md](operations.md#retained-checkpoints))",
     ),
     setting("execution.checkpointing.mode", Kind::OneOf(&["EXACTLY_ONCE"]), "EXACTLY_ONCE", ""),
-    setting(
-        "execution.checkpointing.savepoint-dir",
-        Kind::Directory,
-        "",
-        "where savepoints go by default",
-    )
-    .or_by(&["state.savepoints.dir"])
-    .otherwise("none; `savepoints` in the data directory of `standalone`"),
+    setting("execution.checkpointing.savepoint-dir", Kind::Directory, "", "default directory for savepoints")
+        .or_by(&["state.savepoints.dir"])
+        .otherwise("none; `savepoints` in the data directory of `standalone`"),
     setting("execution.state-recovery.path", Kind::Directory, "", "checkpoint or savepoint to start from")
-    .or_by(&["execution.savepoint.path"]),
+        .or_by(&["execution.savepoint.path"]),
     setting(
         "execution.state-recovery.claim-mode",
         Kind::OneOf(&["NO_CLAIM", "CLAIM"]),
@@ -101,12 +106,12 @@ pub const JOBS: &[Setting] = &[
         "execution.state-recovery.ignore-unclaimed-state",
         Kind::Boolean,
         "false",
-        "drop state that no operator takes, instead of refusing to start",
+        "skip state that maps to no operator, instead of failing to start",
     )
     .or_by(&["execution.savepoint.ignore-unclaimed-state"]),
 ];
 
-/// Whether a job that has failed starts again, and when.
+/// Restart strategy settings: whether and when a failed job restarts.
 pub const RESTARTS: &[Setting] = &[
     setting(
         "restart-strategy.type",
@@ -137,13 +142,13 @@ pub const RESTARTS: &[Setting] = &[
         "restart-strategy.exponential-delay.backoff-multiplier",
         Kind::Number,
         "1.5",
-        "by how much the delay grows",
+        "factor by which the delay grows",
     ),
     setting(
         "restart-strategy.exponential-delay.reset-backoff-threshold",
         Kind::Duration,
         "1 h",
-        "after this time without a failure the delay starts again",
+        "the delay is reset after this time without a failure",
     ),
     ignored("restart-strategy.exponential-delay.jitter-factor"),
     setting(
@@ -164,7 +169,7 @@ pub const RESTARTS: &[Setting] = &[
         "restart-strategy.failure-rate.max-failures-per-interval",
         Kind::Integer(0, 1 << 31),
         "1",
-        "with more failures in the interval the job fails",
+        "maximum number of failures per interval before the job fails",
     ),
     setting(
         "restart-strategy.failure-rate.failure-rate-interval",
@@ -175,90 +180,88 @@ pub const RESTARTS: &[Setting] = &[
     setting("restart-strategy.failure-rate.delay", Kind::Duration, "1 s", "the delay before each restart"),
 ];
 
-/// How patient processes are with tasks and clients.
+/// Timeouts for task cancellation and for clients.
 pub const TASKS: &[Setting] = &[
     setting(
         "task.cancellation.timeout",
         Kind::Duration,
         "3 min",
-        "a task that was told to stop and has not by then, since it hangs in a call, is [left behind](operations.md#a-job-that-does-not-end); \
-         0: it is waited for",
+        "a cancelled task that is still stuck in a call after this time is \
+         [abandoned](operations.md#a-job-that-does-not-end); 0: wait indefinitely",
     ),
     setting(
         "task.cancellation.interval",
         Kind::Duration,
         "30 s",
-        "how often the log names a task that does not stop",
+        "how often a cancelled task that has not stopped is logged",
     ),
     setting(
         "client.heartbeat.timeout",
         Kind::Duration,
         "3 min",
-        "a query of `sql -m` is cancelled when its client has not been heard of for so long",
+        "a `sql -m` query is cancelled when its client has been unresponsive for this long",
     ),
 ];
 
-/// Where ZooKeeper is, and the cluster there.
+/// High-availability settings: the ZooKeeper quorum, and the cluster's path in it.
 pub const ZOOKEEPER: &[Setting] = &[
     setting(
         ZOOKEEPER_QUORUM,
         Kind::Text,
         "",
-        "the servers, as `host:port,host:port`, or `host:port/chroot`: the chroot is made if it is missing. `standalone` starts a keeper unless \
-         this is set",
+        "the servers, as `host:port,host:port` or `host:port/chroot`; a missing chroot is created. \
+         `standalone` starts an embedded keeper unless this is set",
     ),
     setting(
         ZOOKEEPER_ROOT,
         Kind::Text,
         "/streamkeeper",
-        "the clusters' place there; several can share one ZooKeeper",
+        "root znode of all clusters; several clusters can share one ZooKeeper",
     ),
-    setting(CLUSTER_ID, Kind::Text, "/default", "this cluster's place below the root"),
-    setting(
-        ZOOKEEPER_SESSION_TIMEOUT,
-        Kind::Duration,
-        "10 s",
-        "how long ZooKeeper keeps a session that is silent",
-    ),
+    setting(CLUSTER_ID, Kind::Text, "/default", "this cluster's znode below the root"),
+    setting(ZOOKEEPER_SESSION_TIMEOUT, Kind::Duration, "10 s", "ZooKeeper session timeout"),
     setting(ZOOKEEPER_CONNECTION_TIMEOUT, Kind::Duration, "15 s", "how long to wait for a connection"),
     setting(
         ZOOKEEPER_ACL,
         Kind::OneOf(&["open", "creator"]),
         "open",
-        "`creator`: only processes with the same login can read and change what is written ([cluster.md](cluster.md#security)). It is the default \
-         where the cluster has [made a login](cluster.md#a-login) or all hosts have a secret",
+        "`creator`: only processes with the same credentials can read and modify the cluster's \
+         znodes ([cluster.md](cluster.md#security)). It is the default if the cluster has [generated \
+         credentials](cluster.md#a-login) or all hosts share a secret",
     ),
     setting(
         ZOOKEEPER_DIGEST,
         Kind::Secret,
         "",
-        "where the login by `digest` is: `env:NAME` for an environment variable or `file:PATH` for a file, with `user:password` in it",
+        "source of the `digest` credentials (`user:password`): `env:NAME` for an environment \
+         variable, or `file:PATH` for a file",
     ),
     setting(
         ZOOKEEPER_SASL,
         Kind::Secret,
         "",
-        "where the login by SASL DIGEST-MD5 is, as `sessionRequireClientSASLAuth=true` asks for",
+        "source of the SASL DIGEST-MD5 credentials, which `sessionRequireClientSASLAuth=true` requires",
     ),
 ];
 
 /// The formats of ZooKeeper's key stores.
 const STORES: Kind = Kind::OneOf(&["JKS", "PKCS12", "PEM"]);
-const TOLD: &str = "told from the file";
+const TOLD: &str = "detected from the file";
 
-/// What a JVM with ZooKeeper's client gets by `-D`.
+/// ZooKeeper client settings, which a Java client takes as `-D` system properties.
 pub const ZOOKEEPER_CLIENT: &[Setting] = &[
     setting(
         "zookeeper.client.secure",
         Kind::Boolean,
         "false",
-        "connections have TLS: the quorum names ports that speak it (`secureClientPort`)",
+        "connect with TLS; the quorum must list TLS ports (`secureClientPort`)",
     ),
     setting(
         "zookeeper.ssl.keyStore.location",
         Kind::Text,
         "",
-        "this process's key and certificate, for servers that ask for one (`ssl.clientAuth`). Who has it is the ZooKeeper user `x509:SUBJECT`",
+        "this process's key and certificate, for servers that require mutual TLS (`ssl.clientAuth`). \
+         It authenticates as the ZooKeeper user `x509:SUBJECT`",
     ),
     setting("zookeeper.ssl.keyStore.password", Kind::Text, "", "the password of the key store"),
     setting(
@@ -272,9 +275,9 @@ pub const ZOOKEEPER_CLIENT: &[Setting] = &[
         "zookeeper.ssl.trustStore.location",
         Kind::Text,
         "",
-        "whom to trust: the authorities of the servers' certificates",
+        "the CA certificates with which server certificates are verified",
     )
-    .otherwise("those whom the system trusts"),
+    .otherwise("the system's trust store"),
     setting("zookeeper.ssl.trustStore.password", Kind::Text, "", "the password of the trust store"),
     setting(
         "zookeeper.ssl.trustStore.passwordPath",
@@ -287,7 +290,7 @@ pub const ZOOKEEPER_CLIENT: &[Setting] = &[
         "zookeeper.ssl.hostnameVerification",
         Kind::Boolean,
         "true",
-        "a server's certificate must be for the host that the quorum names",
+        "a server's certificate must match its host name in the quorum",
     ),
     setting(
         "zookeeper.ssl.protocol",
@@ -297,23 +300,33 @@ pub const ZOOKEEPER_CLIENT: &[Setting] = &[
     ),
     setting("zookeeper.ssl.enabledProtocols", Kind::Text, "", "`TLSv1.2`, `TLSv1.3`, or both with a comma")
         .otherwise("both"),
-    setting("zookeeper.ssl.ciphersuites", Kind::Text, "", "suites by Java's names")
-        .otherwise("all that are safe"),
-    setting("zookeeper.ssl.crl", Kind::Boolean, "", "`false`: `zookeeper.ssl.crl.location` does not count")
+    setting("zookeeper.ssl.ciphersuites", Kind::Text, "", "cipher suites, by their Java names")
+        .otherwise("all secure suites"),
+    setting("zookeeper.ssl.crl", Kind::Boolean, "", "`false`: ignore `zookeeper.ssl.crl.location`")
         .otherwise("true with `zookeeper.ssl.crl.location`"),
-    setting("zookeeper.ssl.crl.location", Kind::Text, "", "a file of revoked certificates, in PEM"),
-    setting("zookeeper.client.certReload", Kind::Boolean, "true", "files are read again when they change"),
+    setting("zookeeper.ssl.crl.location", Kind::Text, "", "a PEM file with certificate revocation lists"),
+    setting("zookeeper.client.certReload", Kind::Boolean, "true", "reload the files when they change"),
     ignored("zookeeper.clientCnxnSocket"),
     setting(
         JAAS_FILE,
         Kind::Text,
         "",
-        "a JAAS file with the login by SASL, unless `high-availability.zookeeper.client.sasl` names one",
+        "a JAAS file with the SASL credentials, unless `high-availability.zookeeper.client.sasl` is set",
     ),
-    setting("zookeeper.sasl.clientconfig", Kind::Text, "", "the section of the JAAS file with the login")
-        .or_by(&["zookeeper.sasl.login-context-name"])
-        .otherwise("`Client`"),
-    setting("zookeeper.sasl.client", Kind::Boolean, "true", "`false` passes over the JAAS file"),
-    setting("zookeeper.sasl.disable", Kind::Boolean, "false", "`true` does as well: Flink's name for it"),
+    setting(
+        "zookeeper.sasl.clientconfig",
+        Kind::Text,
+        "",
+        "the section of the JAAS file with the credentials",
+    )
+    .or_by(&["zookeeper.sasl.login-context-name"])
+    .otherwise("`Client`"),
+    setting("zookeeper.sasl.client", Kind::Boolean, "true", "`false` ignores the JAAS file"),
+    setting(
+        "zookeeper.sasl.disable",
+        Kind::Boolean,
+        "false",
+        "`true` also ignores the JAAS file; this is Flink's key for it",
+    ),
     ignored("zookeeper.sasl.service-name"),
 ];

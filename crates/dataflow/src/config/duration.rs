@@ -1,4 +1,5 @@
-//! Durations as Flink's configuration writes them: `10 s`, `1min`, `500` (milliseconds), or as ISO 8601 has them: `PT10S`, `P1DT2H`.
+//! Parses durations in Flink's configuration syntax (`10 s`, `1min`, `500` for milliseconds) or in ISO 8601
+//! (`PT10S`, `P1DT2H`).
 
 use std::time::Duration;
 

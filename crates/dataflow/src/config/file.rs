@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use yaml_rust2::{Yaml, YamlLoader};
 
-/// Larger files are refused.
+/// Maximum size of a configuration file.
 const MAX_BYTES: u64 = 256 * 1024;
 
-/// Each level of a document takes a column at least, and the parser's stack has no room for any number of them.
+/// Maximum indentation. Each nesting level takes at least one column, so this bounds the parser's recursion.
 const MAX_INDENT: usize = 200;
 
 /// The file to read: `$STREAMKEEPER_CONF`, or `streamkeeper.yaml` in the current directory if it is there.
@@ -40,9 +40,7 @@ fn missing_blank(text: &str) -> Option<String> {
         let is_wrong = is_key(key.trim_end()) && !value.is_empty() && !rest.starts_with(": ");
         let key = key.trim_end();
         is_wrong.then(|| {
-            format!(
-                "line {number}: a colon and a blank must stand between a key and its value, as in `{key}: …`"
-            )
+            format!("line {number}: expected a colon and a space between key and value, as in `{key}: …`")
         })
     })
 }
@@ -64,7 +62,7 @@ fn flatten(prefix: &str, value: &Yaml, into: &mut Vec<(String, String)>) -> Resu
     let text = match value {
         Yaml::Hash(map) => {
             for (key, value) in map {
-                let key = scalar(key).ok_or_else(|| format!("a key below `{prefix}` is not text"))?;
+                let key = scalar(key).ok_or_else(|| format!("a key below `{prefix}` is not a string"))?;
                 let path = if prefix.is_empty() { key } else { format!("{prefix}.{key}") };
                 flatten(&path, value, into)?;
             }

@@ -1,4 +1,4 @@
-//! Sizes of memory as Flink writes them, and how much of it the configuration gives to state.
+//! Parses memory sizes in Flink's syntax, and derives the memory budget for state from the configuration.
 
 use std::path::PathBuf;
 
@@ -12,26 +12,26 @@ const FRACTION: &str = "taskmanager.memory.managed.fraction";
 const DIRECTORIES: &str = "io.tmp.dirs";
 const BACKEND: &str = "state.backend.type";
 
-/// How much memory state may take in a process, and where the rest of it goes.
+/// Settings for the memory budget of state in a process, and for spilling beyond it.
 pub const SETTINGS: &[Setting] = &[
     setting(
         SIZE,
         Kind::Checked(|text| parse_memory_size(text).map(drop)),
         "",
-        "how much memory [state](operations.md#state-and-memory) may take, as `512m`; `0`: all that there is. This and the next three count for \
-         `streamkeeper sql` as well, from its first job on",
+        "memory budget for [state](operations.md#state-and-memory), such as `512m`; `0`: unlimited. \
+         This and the next three also apply to `streamkeeper sql`, from its first job on",
     ),
     setting(
         FRACTION,
         Kind::Checked(|text| fraction(text).map(drop)),
         "0.4",
-        "the same as a part of the machine's or the container's memory",
+        "the budget as a fraction of the machine's or the container's memory",
     ),
     setting(
         DIRECTORIES,
         Kind::Text,
         "",
-        "where state goes that has no room; of several directories the first",
+        "directory to which state is spilled; if several are listed, the first is used",
     )
     .otherwise("the data directory of `standalone`, else `/var/tmp`"),
     setting(BACKEND, Kind::Text, "", "`hashmap`: all state stays in memory"),
@@ -41,7 +41,8 @@ pub const SETTINGS: &[Setting] = &[
 pub(super) fn note(key: &str, value: &str) -> Option<String> {
     (key == BACKEND && !is_all_in_memory(value) && !value.trim().is_empty()).then(|| {
         format!(
-            "'{BACKEND}' is '{value}', but state is kept in memory here, up to '{SIZE}', and in files under '{DIRECTORIES}' beyond that"
+            "'{BACKEND}' is '{value}', but Streamkeeper holds state in memory up to '{SIZE}', and \
+             spills the rest to '{DIRECTORIES}'"
         )
     })
 }

@@ -1,7 +1,7 @@
-//! Configuration: Flink's keys, checked when they are set, typed when they are read. Here are the keys of every job; a
-//! crate above adds its own ([`Config::with_keys`]).
+//! Job configuration with Flink's keys. Values are validated when they are set, and typed when they are read.
+//! This module has the keys common to all jobs; dependent crates add their own ([`Config::with_keys`]).
 //!
-//! Invariant: a value that is held is valid for its key; so reading never fails.
+//! Invariant: every stored value is valid for its key, so reading never fails.
 
 mod declared;
 mod duration;
@@ -26,7 +26,7 @@ use crate::graph::JobGraph;
 use crate::key_group::DEFAULT_MAX_PARALLELISM;
 use crate::restart::RestartStrategy;
 
-/// Names a JAAS file, as Java has it: here for the login at ZooKeeper.
+/// Java's key for the path of a JAAS file. It is used here for ZooKeeper authentication.
 const JAAS_FILE: &str = "java.security.auth.login.config";
 
 const INCREMENTAL: &str = "execution.checkpointing.incremental";
@@ -35,37 +35,39 @@ const NO_EXTERNALIZED: &str = "NO_EXTERNALIZED_CHECKPOINTS";
 const DELETE_ON_CANCELLATION: &str = "DELETE_ON_CANCELLATION";
 const RETAIN_ON_CANCELLATION: &str = "RETAIN_ON_CANCELLATION";
 
-/// Where ZooKeeper is, as `host:port,host:port/chroot`.
+/// Key of the ZooKeeper connect string, `host:port,host:port/chroot`.
 pub const ZOOKEEPER_QUORUM: &str = "high-availability.zookeeper.quorum";
 
-/// Below which znode all of Streamkeeper's are.
+/// Key of the root znode of all Streamkeeper clusters.
 pub const ZOOKEEPER_ROOT: &str = "high-availability.zookeeper.path.root";
 
-/// Below which znode of the root those of one cluster are.
+/// Key of one cluster's znode below the root.
 pub const CLUSTER_ID: &str = "high-availability.cluster-id";
 
-/// How long ZooKeeper keeps a session that is silent.
+/// Key of the ZooKeeper session timeout.
 pub const ZOOKEEPER_SESSION_TIMEOUT: &str = "high-availability.zookeeper.client.session-timeout";
 
 /// How long to wait for a connection to ZooKeeper.
 pub const ZOOKEEPER_CONNECTION_TIMEOUT: &str = "high-availability.zookeeper.client.connection-timeout";
 
-/// Who may read and change what Streamkeeper writes to ZooKeeper: `open`, everybody; `creator`, who logs in as the writer has.
+/// Key of the ACL on Streamkeeper's znodes: `open` allows all clients, `creator` only those with the writer's
+/// credentials.
 pub const ZOOKEEPER_ACL: &str = "high-availability.zookeeper.client.acl";
 
-/// Time between checkpoints; 0: there are none.
+/// Key of the checkpoint interval. 0 disables checkpoints.
 pub const CHECKPOINT_INTERVAL: &str = "execution.checkpointing.interval";
 
-/// It is not said more often that a task does not stop.
+/// Minimum interval between warnings about a task that does not stop.
 const LEAST_CANCELLATION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// That of a job which needs checkpoints when nobody has set one.
+/// The checkpoint interval of a job that needs checkpoints when none is configured.
 const IMPLIED_INTERVAL: &str = "3 s";
 
-/// Where user and password for ZooKeeper's `digest` scheme are, written `user:password`. It is a process's own, and no job's.
+/// Key of the source of the `user:password` credentials for ZooKeeper's `digest` scheme. It configures a
+/// process, not a job.
 pub const ZOOKEEPER_DIGEST: &str = "high-availability.zookeeper.client.digest";
 
-/// The same for SASL DIGEST-MD5.
+/// Key of the source of the SASL DIGEST-MD5 credentials for ZooKeeper.
 pub const ZOOKEEPER_SASL: &str = "high-availability.zookeeper.client.sasl";
 
 /// Whether a key says how a process gets to ZooKeeper, and as whom: by the names that ZooKeeper's clients have for it, but for a few. Each
@@ -74,7 +76,8 @@ pub fn is_of_zookeeper_client(key: &str) -> bool {
     [ZOOKEEPER_DIGEST, ZOOKEEPER_SASL, JAAS_FILE].contains(&key) || key.starts_with("zookeeper.")
 }
 
-/// Keys of Flink that set up a JVM and what is around it. Every Flink configuration has some; here there is nothing to set up.
+/// Prefixes of Flink keys that configure the JVM and its environment. Every Flink configuration has some, and
+/// they have no effect here.
 const OF_JVM: &[&str] = &[
     "env.java.",
     "env.hadoop.",
@@ -130,7 +133,7 @@ impl Config {
     pub fn set(&mut self, key: &str, value: &str) -> Result<Option<String>, String> {
         let warning = match self.setting(key) {
             Some(Setting { kind: Kind::Ignored, .. }) => {
-                Some(format!("Configuration key '{key}' changes nothing in Streamkeeper"))
+                Some(format!("Configuration key '{key}' has no effect in Streamkeeper"))
             }
             Some(setting) => {
                 setting.check(key, value)?;
@@ -142,9 +145,9 @@ impl Config {
                     checked.map_err(|reason| format!("Invalid value for '{key}': {reason}"))?;
                     None
                 }
-                None => Some(format!(
-                    "Configuration key '{key}' is not known to Streamkeeper and changes nothing"
-                )),
+                None => {
+                    Some(format!("Configuration key '{key}' is not known to Streamkeeper and has no effect"))
+                }
             },
         };
         self.entries.insert(key.to_owned(), value.to_owned());
@@ -214,8 +217,8 @@ impl Config {
         let mut config = self.clone();
         config.entries.insert(CHECKPOINT_INTERVAL.to_owned(), IMPLIED_INTERVAL.to_owned());
         let note = format!(
-            "What this job writes appears with its checkpoints. '{CHECKPOINT_INTERVAL}' is not set, so it takes one every \
-             {IMPLIED_INTERVAL}"
+            "This job's output becomes visible at checkpoints. '{CHECKPOINT_INTERVAL}' is not set, \
+             so it takes one every {IMPLIED_INTERVAL}"
         );
         (config.job(), Some(note))
     }
@@ -285,7 +288,7 @@ impl Config {
     }
 }
 
-/// Which checkpoints outlive a cluster's job. Those of a job that has finished never do.
+/// Whether checkpoints are retained after a cluster job ends. Those of a finished job never are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
     /// None.
@@ -296,7 +299,7 @@ pub enum Retention {
     RetainOnCancellation,
 }
 
-/// How a job is run.
+/// The typed execution settings of a job.
 #[derive(Debug, Clone, PartialEq)]
 pub struct JobSettings {
     /// `pipeline.name`.
@@ -358,10 +361,11 @@ pub fn parse_directory(text: &str) -> Result<PathBuf, String> {
     let path = without_scheme(text.trim());
     if foreign_scheme(text.trim()).is_some() && !is_remote(path) {
         return Err(
-            "supported are local directories (`file:///path` or a plain path) and `s3://bucket/path`".into(),
+            "only local directories (`file:///path` or a plain path) and `s3://bucket/path` are supported"
+                .into(),
         );
     }
-    if path.is_empty() { Err("it must name a directory".into()) } else { Ok(PathBuf::from(path)) }
+    if path.is_empty() { Err("it must be a directory path".into()) } else { Ok(PathBuf::from(path)) }
 }
 
 #[cfg(test)]

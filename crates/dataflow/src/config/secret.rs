@@ -1,13 +1,14 @@
-//! Values that are not for everybody who may look at a configuration, at a table, or at what is said of them.
+//! Redacts secrets from configurations, table definitions, and messages that quote them.
 //!
-//! Invariant: whatever quotes a user's text (errors, events, logs, names of jobs) passes through [`hidden`], or through [`secrets`] where places count.
+//! Invariant: all output that quotes user text (errors, events, logs, job names) passes through [`hidden`],
+//! or through [`secrets`] where text positions matter.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{PoisonError, RwLock};
 
-/// What is shown instead, as by Flink.
+/// The replacement for a redacted value, as in Flink.
 pub const HIDDEN: &str = "******";
 
 /// A value as it is shown: not at all if its key tells that it is a secret, and without the passwords of URLs in it.
@@ -128,7 +129,8 @@ fn text_within(text: &str, quote: char) -> usize {
     text.len()
 }
 
-/// Names of options that are secrets without telling so: those of connectors that programs bring.
+/// Secret options that cannot be recognized by their names. They are declared by the custom connectors of
+/// programs.
 static DECLARED: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
 /// Lets an option count as a secret wherever it is quoted.

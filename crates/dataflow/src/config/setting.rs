@@ -1,10 +1,11 @@
-//! A setting as one value: its key, what may be given, what it is when nothing is given, and what it does.
+//! The declaration of a configuration option: its key, allowed values, default and description.
 //!
-//! Checks, messages, completion in the shell, `streamkeeper config keys` and the tables of the manual read it.
+//! Validation, error messages, shell completion, `streamkeeper config keys` and the tables in the manual are
+//! derived from it.
 
 use super::{parse_directory, parse_duration};
 
-/// A key of the configuration.
+/// The declaration of a configuration option.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
     /// Its key.
@@ -21,7 +22,7 @@ pub struct Setting {
     pub help: &'static str,
 }
 
-/// What a key's value has to be.
+/// The type and the constraints of an option's value.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
     /// Anything.
@@ -111,11 +112,11 @@ impl Kind {
             Kind::Checked(check) => check(value),
             Kind::Secret => match value.trim().split_once(':') {
                 Some(("env" | "file", place)) if !place.is_empty() => Ok(()),
-                _ => Err("it must say where the secret is: `env:NAME` or `file:PATH`".into()),
+                _ => Err("it must be a reference to a secret: `env:NAME` or `file:PATH`".into()),
             },
             Kind::Directory => parse_directory(value).map(drop),
             Kind::OneOf(values) if values.iter().any(|v| v.eq_ignore_ascii_case(value.trim())) => Ok(()),
-            Kind::OneOf(values) => Err(format!("supported are: {}", values.join(", "))),
+            Kind::OneOf(values) => Err(format!("supported values: {}", values.join(", "))),
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Tasks that were told to stop and do not. A thread cannot be ended from outside: one that hangs in a call, of a database, a file system or a
-//! user's function, is left behind after a while, so that its job can end, or start again, and its slot is free.
+//! Handles cancelled tasks that do not stop. A thread cannot be killed, so one that is stuck in a call to a
+//! database, a file system or a user function is abandoned after a timeout. Its job can then end or restart,
+//! and its slot is freed.
 //!
-//! Invariant: what is left behind takes no further step once its call returns, and is listed until then.
+//! Invariant: an abandoned task takes no further step once its call returns, and is listed until then.
 
 use std::sync::Mutex;
 use std::thread::JoinHandle;
@@ -9,13 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::channel::lock;
 
-/// Threads that a process leaves behind at most. What hangs beyond that is waited for, and keeps its slot.
+/// Maximum number of abandoned threads per process. Beyond that, a stuck task is waited for and keeps its
+/// slot.
 const MAX_LEFT_BEHIND: usize = 256;
 
-/// Pauses between two looks at a thread that is to end.
+/// Intervals at which a stopping thread is polled.
 const PAUSES: [Duration; 2] = [Duration::from_micros(50), Duration::from_millis(10)];
 
-/// How long tasks may take to stop.
+/// Timeout settings for task cancellation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cancellation {
     /// `task.cancellation.timeout`; `None`: as long as they like.
@@ -37,7 +39,7 @@ impl Cancellation {
     }
 }
 
-/// A task whose thread was left behind.
+/// A stuck task whose thread was abandoned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeftBehind {
     /// Its job's id; empty: the process has one job.
@@ -48,7 +50,7 @@ pub struct LeftBehind {
     pub since: SystemTime,
 }
 
-/// Those of this process, the first first.
+/// The abandoned tasks of this process, oldest first.
 static LEFT_BEHIND: Mutex<Vec<(LeftBehind, JoinHandle<()>)>> = Mutex::new(Vec::new());
 
 /// The tasks of this process that were left behind and have not ended since.

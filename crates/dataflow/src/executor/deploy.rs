@@ -1,7 +1,7 @@
-//! Starting tasks: their state, the channels between them, their threads.
+//! Deploys tasks: restores their state, creates the channels between them, and starts their threads.
 //!
-//! Invariant: an order to deploy names whole regions. Each of its tasks that is to run here is started, or reported as exited
-//! with the reason why it could not be.
+//! Invariant: a deployment consists of whole regions. Each of its local tasks is either started, or reported
+//! as exited with the reason why it could not start.
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
@@ -316,8 +316,8 @@ impl Runner {
                 }
             };
             log.span(&graph, task).in_scope(|| match &failure {
-                None => tracing::info!("the task has ended"),
-                Some(error) => tracing::warn!("the task has failed: {error}"),
+                None => tracing::info!("task exited"),
+                Some(error) => tracing::warn!("task failed: {error}"),
             });
             notices.flush();
             tell(TaskEvent::Exited { task, failure });
@@ -329,7 +329,7 @@ impl Runner {
     }
 }
 
-/// What a task logs is logged as its own.
+/// The job and epoch with which a task's log messages are labelled.
 struct LogContext {
     job: String,
     epoch: Option<Arc<AtomicU64>>,

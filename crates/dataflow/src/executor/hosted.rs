@@ -1,7 +1,7 @@
-//! A task that runs here, and what a master that takes over has to know of it.
+//! The executor's record of a local task, including what a new job master needs to adopt it.
 //!
-//! Invariant: `splits` are those that the task got after the barrier of the last completed checkpoint: the enumerator of that
-//! checkpoint still has them.
+//! Invariant: `splits` holds the splits assigned after the barrier of the last completed checkpoint. The
+//! enumerator's state in that checkpoint still contains them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,7 +19,7 @@ use crate::stall::Wait;
 use crate::task::{Reassignment, TaskId};
 use crate::time::Timestamp;
 
-/// A task stands still behind the barrier of this checkpoint.
+/// Records that a task is paused after the barrier of a checkpoint.
 pub(super) struct Standing {
     pub(super) checkpoint: CheckpointId,
     /// Operators that can go on as another subtask with the state that they have.
@@ -48,7 +48,7 @@ pub(super) struct Hosted {
     looked: Option<Instant>,
 }
 
-/// A thread that was told to stop, when its time is over.
+/// The outcome for a cancelled task's thread when its cancellation timeout expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Parted {
     Ended,

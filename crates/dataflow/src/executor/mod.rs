@@ -1,18 +1,26 @@
-//! Runs the subtasks of a job that one process has: starts them as the job's master orders, passes its mail on, writes their
-//! state, and reports.
+//! The task executor, which runs a job's subtasks in one process. It starts them on the job master's orders,
+//! forwards the master's mail, writes their state, and reports back.
 //!
-//! Invariants: tasks do not need the master: while it is away they run on, and what it would have been told stays in the
-//! [`Inventory`]. A task is started or stopped by an order only. State of a checkpoint is written once all tasks here have
-//! passed its barrier, and before the master is told so. A task hears that a checkpoint is complete only if it took part in it. A task
-//! stands still only while somebody is there who may tell it to go on: not when the checkpoint was given up, nor when the master is gone.
+//! Invariants:
 //!
-//! - [`order`]: what master and workers tell each other
-//! - [`cancellation`]: tasks that do not stop when they are told to
-//! - `deploy`: starting tasks: channels between them, their threads
-//! - `reassign`: which task that stands still becomes which
-//! - `hosted`: what is known of a task that runs here
-//! - `snapshots`: from the tasks' snapshots to one object per checkpoint
-//! - `stall_reports`: which tasks are blocked, for stall detection
+//! - Tasks do not depend on the master. While it is unavailable they keep running, and what would have been
+//!   reported stays in the [`Inventory`].
+//! - A task is started or stopped only by an order.
+//! - A checkpoint's state is written once all local tasks have passed its barrier, and before that is
+//!   reported to the master.
+//! - A task is notified of a completed checkpoint only if it took part in it.
+//! - A task stays paused only while it can still be resumed: not after the checkpoint was aborted, nor after
+//!   the master is lost.
+//!
+//! Modules:
+//!
+//! - [`order`]: messages between the master and the workers
+//! - [`cancellation`]: cancelled tasks that do not stop
+//! - `deploy`: starting tasks, with their channels and threads
+//! - `reassign`: matching paused tasks to new subtasks in a rescale
+//! - `hosted`: the record of a local task
+//! - `snapshots`: combining task snapshots into one object per checkpoint
+//! - `stall_reports`: reports of blocked tasks, for stall detection
 //! - `stepped`: the same executor and tasks without threads, for simulations
 
 pub mod cancellation;
@@ -64,7 +72,7 @@ pub fn metrics_of(graph: &JobGraph) -> GraphMetrics {
     graph.vertices.iter().map(|vertex| (0..vertex.parallelism).map(|_| subtask(vertex)).collect()).collect()
 }
 
-/// What an executor works with.
+/// The parameters and dependencies of an executor.
 pub struct ExecutorSetup {
     /// The job's graph, as all its processes have planned it.
     pub graph: Arc<JobGraph>,
@@ -94,7 +102,7 @@ pub struct ExecutorSetup {
     pub reports: Box<dyn FnMut(Report) + Send>,
 }
 
-/// How a job is planned, and run.
+/// A job graph with its runtime parameters.
 pub struct Plan {
     /// As in [`ExecutorSetup`].
     pub graph: Arc<JobGraph>,
@@ -106,7 +114,7 @@ pub struct Plan {
     pub metrics: GraphMetrics,
 }
 
-/// What an executor is told.
+/// An input of the executor's event loop.
 enum Event {
     Order(Order),
     Task(TaskEvent),
@@ -121,10 +129,10 @@ enum Event {
     Close(Option<Duration>),
 }
 
-/// How long a process that ends waits for tasks that do not stop.
+/// How long an exiting process waits for tasks that do not stop.
 const LAST_PATIENCE: Duration = Duration::from_secs(10);
 
-/// The master is told no more often that a restore is getting on.
+/// Minimum interval between reports of restore progress to the master.
 const RESTORING_PAUSE: Duration = Duration::from_millis(100);
 
 /// The tasks of one job in this process. Dropping it stops them.
@@ -508,11 +516,13 @@ impl Runner {
     fn left_behind(&self, task: TaskId) -> OperatorError {
         let seconds = self.setup.cancellation.timeout.unwrap_or_default().as_secs();
         let why = format!(
-            "it was told to stop, and has not within {seconds} s (task.cancellation.timeout): it hangs in a call, and is left behind"
+            "the task did not stop within {seconds} s of its cancellation \
+             (task.cancellation.timeout): it is stuck in a call, and was abandoned"
         );
         let (_, name) = self.called(task);
         self.notices.warn(format_args!(
-            "{name} on {}: {why}. What it holds in memory is free when the call returns, or its process is started again",
+            "{name} on {}: {why}. Its memory is freed when the call returns, or when the process is \
+             restarted",
             self.setup.worker.id
         ));
         OperatorError::recoverable(why)
@@ -533,7 +543,7 @@ impl Runner {
                 self.report(Report::Exited(id, Some(error)));
             } else {
                 let (_, name) = self.called(id);
-                tracing::warn!("{name} was told to stop {} s ago, and has not yet", since.as_secs());
+                tracing::warn!("{name} was cancelled {} s ago and has not stopped yet", since.as_secs());
             }
             self.tasks.insert(subtask, task);
         }

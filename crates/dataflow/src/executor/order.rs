@@ -1,8 +1,9 @@
-//! What a job's master and the processes that run its tasks tell each other. Everything here can be sent over a network.
+//! Messages between a job master and the workers that run its tasks. All of them can be sent over the
+//! network.
 //!
-//! Invariant: orders and reports of one process arrive in the order in which they were sent, or the connection is lost and
-//! an [`Inventory`] says where things stand. A task is addressed with its attempt, so that what is meant for an earlier one
-//! reaches nobody.
+//! Invariant: the orders and reports of one worker arrive in the order in which they were sent, or the
+//! connection is lost and an [`Inventory`] resynchronizes the master. A task is addressed together with its
+//! attempt, so messages for an earlier attempt are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,10 +21,10 @@ use crate::source::Assignment;
 use crate::task::{Passage, TaskId};
 use crate::time::Timestamp;
 
-/// Names a process that runs tasks, and its incarnation.
+/// Identifies one incarnation of a process that runs tasks.
 pub type WorkerId = String;
 
-/// A worker, and where other workers reach it.
+/// A worker and its data exchange address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
     /// Its id.
@@ -32,8 +33,9 @@ pub struct Worker {
     pub exchange_address: String,
 }
 
-/// The tasks that a worker is to start, all of whole regions, and with whom they exchange batches. A task that stands still behind the
-/// barrier of the checkpoint that is restored becomes one of them, where that saves reading state.
+/// The tasks that a worker must start, as whole regions, and the workers with which they exchange batches. A
+/// task that is paused after the barrier of the restored checkpoint is reused as one of them if that avoids
+/// reading state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Deployment {
     /// The regions' vertices, each with its attempt.
@@ -51,7 +53,7 @@ pub struct Deployment {
     pub limits: Vec<(Subtask, Timestamp)>,
 }
 
-/// From the master to a worker.
+/// A command from the job master to a worker.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Order {
     /// Start tasks.
@@ -76,7 +78,7 @@ pub enum Order {
     Exit,
 }
 
-/// From a worker to the master.
+/// A report from a worker to the job master.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
     /// Its operators are open, with their state, and it takes input.
@@ -115,7 +117,7 @@ pub enum Report {
     Restoring,
 }
 
-/// What a worker has of a job, for a master that takes it over.
+/// A worker's tasks and checkpoint progress for one job, reported to a master that adopts the job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inventory {
     /// [`crate::graph::JobGraph::fingerprint`] of the plan that runs here.
@@ -147,7 +149,7 @@ pub struct TaskInventory {
     pub standing: Option<CheckpointId>,
 }
 
-/// Where a task stands.
+/// The execution state of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskState {
     /// It runs.

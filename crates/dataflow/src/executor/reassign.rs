@@ -1,11 +1,12 @@
-//! Which tasks that stand still become which new ones, so that most key groups stay with who has their state.
+//! Matches paused tasks to new subtasks in a rescale, so that most key groups stay with the task that already
+//! holds their state.
 //!
-//! Invariant: a task becomes at most one other, of the same operators, and only one that owns key groups whose state it has. The same
-//! input gives the same answer.
+//! Invariant: a task becomes at most one new subtask, which has the same operators and owns key groups whose
+//! state the task holds. The matching is deterministic.
 
 use std::ops::Range;
 
-/// A task that stands still, or one that is to be started.
+/// A paused task or a new subtask, as an input of the matching.
 pub(super) struct Side<'a> {
     /// Uids of its operators.
     pub(super) operators: &'a [String],

@@ -1,7 +1,7 @@
-//! From the tasks' snapshots to one object of state per process and checkpoint.
+//! Collects the snapshots of the local tasks, and writes them as one state object per process and checkpoint.
 //!
-//! Invariant: a checkpoint is written at most once, when all tasks have handed in; what is given up is forgotten, and its
-//! object removed, once it is not being written any more.
+//! Invariant: a checkpoint is written at most once, after all tasks have delivered their snapshots. An
+//! aborted checkpoint is dropped, and its object deleted, once no write is in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;

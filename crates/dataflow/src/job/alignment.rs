@@ -1,7 +1,8 @@
-//! Watermark alignment: no source of a group runs ahead of the slowest by more than it may.
+//! Watermark alignment: no source in a group runs further ahead of the slowest than its maximum drift. A pure
+//! state machine.
 //!
-//! Invariant: each member's limit is the smallest watermark of the group's members, but for the idle ones, plus its own
-//! drift. A member counts from its start, before it has seen anything. A pure state machine.
+//! Invariant: each member's limit is the minimum watermark of the group's non-idle members, plus its own
+//! maximum drift. A member counts from its start, before it has read any record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub(super) struct AlignmentGroups {
     members: BTreeMap<Subtask, Member>,
 }
 
-/// Who may go how far.
+/// The maximum watermark that each subtask may reach.
 pub(super) type Limits = Vec<(Subtask, Timestamp)>;
 
 impl AlignmentGroups {

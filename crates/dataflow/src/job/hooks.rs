@@ -1,4 +1,5 @@
-//! What the typed API needs from the handle of a job in its own process: to wait for the restore, to request checkpoints, and to act before a stop.
+//! Job handle extensions that the DataStream API needs for in-process jobs: waiting for the restore,
+//! triggering checkpoints, and running hooks before a stop.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ impl JobHandle {
             if is_done && self.status() == JobStatus::Failed {
                 return self
                     .wait()
-                    .and(Err(Error::InvalidJob("the job failed while it was restored".into())));
+                    .and(Err(Error::InvalidJob("the job failed while restoring its state".into())));
             }
             if is_done || self.metrics.num_restarts.get() > 0 {
                 return Ok(self);

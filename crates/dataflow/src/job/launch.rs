@@ -1,4 +1,5 @@
-//! From a graph and a configuration to a running job: where its checkpoints are, and which one it goes on from.
+//! Launches a job from a graph and a configuration: selects its checkpoint storage and the checkpoint to
+//! restore.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::error::Error;
 use crate::graph::JobGraph;
 use crate::live_config::ConfigSnapshot;
 
-/// Bytes that wait between two subtasks.
+/// Capacity of a channel between two subtasks.
 const CHANNEL_CAPACITY_BYTES: usize = 1 << 20;
 
 /// How often the import of a live run's latest checkpoint is attempted.
@@ -45,13 +46,14 @@ pub fn launch(
             }
             Found::Checkpoint(location) if settings.claim => {
                 return Err(Error::InvalidJob(format!(
-                    "checkpoint {} cannot be claimed here, since only its cluster knows whether its job has ended; start without --claim",
+                    "checkpoint {} cannot be claimed outside its cluster, because only the cluster \
+                     knows whether its job has ended; start without --claim",
                     location.path().display()
                 )));
             }
             _ => {
                 let begun = begin_with(path, settings)?;
-                tracing::info!(path = %path.display(), lineage = begun.1, "beginning with a savepoint, or a checkpoint of a cluster's job");
+                tracing::info!(path = %path.display(), lineage = begun.1, "starting from a savepoint or a cluster job's checkpoint");
                 begun
             }
         },

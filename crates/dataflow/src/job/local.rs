@@ -1,4 +1,4 @@
-//! A job whose tasks all run in this process: one worker, which cannot be lost.
+//! Runs all tasks of a job in this process, on a single worker that cannot be lost.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,10 +17,11 @@ use crate::executor::{ExecutorSetup, TaskExecutor, metrics_of};
 use crate::graph::{JobGraph, VertexId};
 use crate::time::SystemClock;
 
-/// How long tasks may take to stop at most: whoever has started the job waits for its end, and the process ends with it.
+/// Maximum time that tasks may take to stop. The caller that started the job waits for its end, and the
+/// process exits with it.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The id of the only worker: part of the names of its state's objects.
+/// The id of the only worker. It is part of the names of its state objects.
 const ONLY: &str = "0";
 
 struct Local(TaskExecutor);

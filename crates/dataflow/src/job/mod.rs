@@ -1,8 +1,11 @@
-//! Runs a job: its configuration, its handle, and its start.
+//! Job execution: the job's configuration, its handle, and its startup.
 //!
-//! One thread, the job's [`master`], decides, and does what a user asks by a [`trigger`]; the tasks are in [executors](crate::executor), of which a job in one process has
-//! one ([`local`]), and which a cluster reaches by [`workers`]. Invariant: nothing of a job starts when its graph is invalid
-//! or the checkpoint it is to go on from does not fit it.
+//! One thread, the job's [`master`], makes all decisions and handles user requests ([`trigger`]). Tasks run
+//! in [executors](crate::executor): an in-process job has one ([`local`]), and a cluster reaches them through
+//! [`workers`].
+//!
+//! Invariant: no part of a job starts if its graph is invalid, or incompatible with the checkpoint to
+//! restore.
 
 mod alignment;
 #[doc(hidden)]
@@ -48,7 +51,7 @@ use crate::restart::RestartStrategy;
 use crate::stall::BlockedTasks;
 use crate::time::{Clock, SystemClock};
 
-/// How a job is run.
+/// The execution settings of a job.
 #[derive(Debug, Clone)]
 pub struct JobConfig {
     /// The job's name.
@@ -75,7 +78,7 @@ pub struct JobConfig {
     pub allow_non_restored_state: bool,
 }
 
-/// Where a job stands. Names are Flink's job states.
+/// The status of a job. The names are Flink's job states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobStatus {
     /// Tasks are being started.
@@ -94,7 +97,7 @@ pub enum JobStatus {
     Suspended,
 }
 
-/// What can be seen of a running job from outside.
+/// The progress and metrics of one vertex of a running job.
 #[derive(Debug, Clone)]
 pub struct VertexProgress {
     /// Name of the task.
@@ -272,7 +275,7 @@ pub(crate) fn random() -> u64 {
     hasher.finish()
 }
 
-/// How a master begins.
+/// How a master starts: without state, from a checkpoint, or by adopting running tasks.
 #[derive(Debug, Clone)]
 pub enum Begin {
     /// From nothing.
@@ -311,7 +314,7 @@ impl Begin {
     }
 }
 
-/// What a master works with.
+/// The parameters and dependencies of a job master.
 pub struct MasterSetup {
     /// The job's graph.
     pub graph: Arc<JobGraph>,
@@ -467,7 +470,7 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
     let fail = |reason: String| Err(Error::CheckpointRead { location: location.clone(), reason });
     if manifest.max_parallelism != graph.max_parallelism {
         return fail(format!(
-            "it has {} key groups, the job {}; set pipeline.max-parallelism to {0}",
+            "it has {} key groups, but the job has {}; set pipeline.max-parallelism to {0}",
             manifest.max_parallelism, graph.max_parallelism
         ));
     }
@@ -481,30 +484,34 @@ fn check_fits(graph: &JobGraph, manifest: &Manifest, location: String, allow: bo
     }
     if !fit.partial.is_empty() {
         let gained = fit.partial.join("; ");
-        reasons
-            .push(format!("it holds nothing for functions that begin with the rows from here on: {gained}"));
+        reasons.push(format!(
+            "it holds no state for these functions, which would cover only rows from now on: {gained}"
+        ));
     }
     let reasons = reasons.join("; ");
     if reasons.is_empty() {
         return Ok(());
     }
     if allow {
-        tracing::warn!("{location} does not fit the job, which goes on with the rest: {reasons}");
+        tracing::warn!(
+            "{location} does not fully match the job, which continues with the remaining state: {reasons}"
+        );
         return Ok(());
     }
     let fresh = match fit.fresh.as_slice() {
         [] => String::new(),
-        fresh => format!("; without state begin: {}", fresh.join("; ")),
+        fresh => format!("; these operators would start without state: {}", fresh.join("; ")),
     };
     let unexplained = match fit.unexplained {
         true => {
-            " (It does not say what its state means, so that only unchanged operators find theirs: let the unchanged job go on from it \
-             and take another savepoint, which the changed job can go on from.)"
+            " (It has no description of its state, so only unchanged operators can be matched: \
+             restore the unchanged job from it, take a new savepoint, and start the changed job from \
+             that.)"
         }
         false => "",
     };
     fail(format!(
-        "{reasons}; the query was changed{fresh}. To go on without that state, use --allow-non-restored-state \
-         (execution.state-recovery.ignore-unclaimed-state){unexplained}"
+        "{reasons}; the query was changed{fresh}. To continue without that state, use \
+         --allow-non-restored-state (execution.state-recovery.ignore-unclaimed-state){unexplained}"
     ))
 }

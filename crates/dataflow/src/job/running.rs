@@ -1,4 +1,5 @@
-//! The jobs that run in this process alone, for whoever has to end them with it.
+//! A registry of the jobs that run entirely in this process, so that they can be ended when the process shuts
+//! down.
 
 use std::sync::{Mutex, OnceLock, Weak, mpsc};
 

@@ -1,4 +1,4 @@
-//! Savepoints of a job by its handle: for programs that run their jobs themselves.
+//! Takes savepoints through a job's handle, for programs that run their jobs in-process.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -31,8 +31,9 @@ impl JobHandle {
         directory: &Path,
         trigger: impl FnOnce(PathBuf) -> Trigger,
     ) -> Result<PathBuf, Error> {
-        let failed =
-            |reason: String| Error::InvalidJob(format!("no savepoint in {}: {reason}", directory.display()));
+        let failed = |reason: String| {
+            Error::InvalidJob(format!("cannot take a savepoint in {}: {reason}", directory.display()))
+        };
         let directory = streamkeeper_files::path::absolute(directory).map_err(|e| failed(e.to_string()))?;
         let savepoint = directory.join(format!("savepoint-{:016x}", random()));
         let (answer, answered) = mpsc::channel();

@@ -1,10 +1,10 @@
-//! What a user asks of a running job: a checkpoint, a savepoint, or its end with one.
+//! User requests to a running job: a checkpoint, a savepoint, or a stop with a savepoint.
 
 use std::path::PathBuf;
 
 use crate::element::{BarrierKind, CheckpointId};
 
-/// What is asked for.
+/// The kind of checkpoint that is requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trigger {
     /// A checkpoint, now.
@@ -44,8 +44,9 @@ impl Trigger {
     }
 }
 
-/// Told once what has become of it: the number of the checkpoint, complete (of one with which the job ends, once it has ended), or why
-/// there is none. When it is dropped it says that the job has ended.
+/// Delivers the outcome of a request exactly once: the id of the completed checkpoint, or the reason for the
+/// failure. For a stop, the id is delivered after the job has ended. Dropping it reports that the job has
+/// ended.
 pub struct Reply(Option<Tell>);
 
 type Tell = Box<dyn FnOnce(Result<CheckpointId, String>) + Send>;
@@ -67,7 +68,8 @@ impl Drop for Reply {
     fn drop(&mut self) {
         if let Some(tell) = self.0.take() {
             tell(Err(
-                "the job has ended, or its master was replaced meanwhile: see how the job stands".into()
+                "the job has ended, or its master was replaced in the meantime; check the job's status"
+                    .into(),
             ));
         }
     }

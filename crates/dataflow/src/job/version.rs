@@ -1,7 +1,8 @@
-//! Another version of a job goes on from a checkpoint of the one before.
+//! Prepares a checkpoint to be restored by a new version of the job.
 //!
-//! A sink whose operator the new version does not have cannot commit what the checkpoint holds back of it. Invariant: what a durable checkpoint
-//! holds is committed before its manifest says that there is nothing to be committed, so that nothing is lost whoever dies in between.
+//! If the new version no longer has a sink, it cannot commit that sink's pending committables. Invariant: the
+//! committables of a durable checkpoint are committed before its manifest records that there is nothing to
+//! commit, so a crash in between loses nothing.
 
 use std::path::Path;
 

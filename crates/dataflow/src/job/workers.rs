@@ -1,4 +1,4 @@
-//! The seam between a job's master and the processes that run its tasks.
+//! The interface between a job master and the processes that run its tasks.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::executor::order::{Inventory, Order, Worker, WorkerId};
 use crate::graph::VertexId;
 use crate::notice::Tell;
 
-/// Why a master has to leave its job as it is: somebody else leads now.
+/// The error with which a master learns that it has lost leadership, and must leave its job untouched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deposed;
 
@@ -53,7 +53,7 @@ pub trait Workers: Send {
     }
 }
 
-/// What a master takes over from one that led before.
+/// The assignment and running tasks that a master takes over from its predecessor.
 #[derive(Debug, Clone, Default)]
 pub struct Adoption {
     /// Who ran which slot, or had better run it now; `None`: nobody in particular. Empty when nothing was ever placed.

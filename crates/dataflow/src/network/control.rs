@@ -1,7 +1,7 @@
-//! Controls as bytes.
+//! The wire encoding of control elements: watermarks, barriers and status markers.
 //!
-//! A barrier's configuration is written when it differs from that of the channel's last barrier: decoding needs all earlier
-//! controls of the channel, in order.
+//! A barrier's configuration is written only if it differs from that of the channel's previous barrier, so
+//! control elements must be decoded in order, with none missing.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ enum WireControl<'a> {
     End,
 }
 
-/// One channel's controls, at either end.
+/// Encodes or decodes the control elements of one channel.
 #[derive(Default)]
 pub(crate) struct ControlCodec {
     config: Arc<ConfigSnapshot>,
@@ -36,7 +36,8 @@ pub(crate) struct ControlCodec {
 
 impl ControlCodec {
     pub(crate) fn encode(&mut self, control: &Control) -> OperatorResult<Vec<u8>> {
-        let fail = |e: &dyn std::fmt::Display| OperatorError::fatal(format!("cannot encode a control: {e}"));
+        let fail =
+            |e: &dyn std::fmt::Display| OperatorError::fatal(format!("cannot encode a control element: {e}"));
         let json;
         let wire = match control {
             Control::Watermark(watermark) => WireControl::Watermark(*watermark),
@@ -66,10 +67,10 @@ impl ControlCodec {
     }
 
     pub(crate) fn decode(&mut self, bytes: &[u8]) -> OperatorResult<Control> {
-        let fail = |e: &dyn std::fmt::Display| OperatorError::fatal(format!("a damaged control: {e}"));
+        let fail = |e: &dyn std::fmt::Display| OperatorError::fatal(format!("corrupt control element: {e}"));
         let (wire, rest) = postcard::take_from_bytes(bytes).map_err(|e| fail(&e))?;
         if !rest.is_empty() {
-            return Err(fail(&format_args!("{} bytes too many", rest.len())));
+            return Err(fail(&format_args!("{} trailing bytes", rest.len())));
         }
         Ok(match wire {
             WireControl::Watermark(watermark) => Control::Watermark(watermark),

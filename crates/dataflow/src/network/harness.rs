@@ -1,4 +1,4 @@
-//! One edge without a job: what tests and benchmarks of a [`Network`] drive instead of tasks.
+//! A harness that drives a single edge without a job, for tests and benchmarks of a [`Network`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::element::{Control, Element};
 use crate::error::{Error, OperatorError, OperatorResult};
 use crate::exchange::{EdgeInput, EdgeOutput, EdgeSetup, Exchange, Peer, connect};
 
-/// How long a producer waits for room, at most.
+/// How long a producer waits for channel capacity.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// An edge, as one of its processes sees it.
@@ -75,7 +75,7 @@ impl<B: Batch> Edge<'_, B> {
                 Peer::Remote(_) => Arc::default(),
             })
         };
-        let wrong = || Error::InvalidJob("an end of an edge is of another type".into());
+        let wrong = || Error::InvalidJob("an end of an edge has an unexpected type".into());
         let mut ends: Ends<B> = (Vec::new(), Vec::new());
         for (output, signal) in outputs.into_iter().zip(signals(producers)) {
             let output = output.map(|end| end.downcast::<EdgeOutput<B>>().map_err(|_| wrong()));
@@ -98,7 +98,9 @@ impl<B: Batch> Producer<B> {
         let deadline = Instant::now() + PATIENCE;
         while !self.output.has_room() {
             if Instant::now() >= deadline {
-                return Err(OperatorError::recoverable("a channel has had no room for a minute"));
+                return Err(OperatorError::recoverable(
+                    "timed out after a minute waiting for channel capacity",
+                ));
             }
             self.signal.wait(Some(deadline));
         }
@@ -140,7 +142,9 @@ impl<B: Batch> Consumer<B> {
                 return Ok(element);
             }
             if Instant::now() >= deadline {
-                return Err(OperatorError::recoverable(format!("nothing came on channel {channel} in time")));
+                return Err(OperatorError::recoverable(format!(
+                    "timed out waiting for an element on channel {channel}"
+                )));
             }
             self.signal.wait(Some(deadline));
         }

@@ -1,9 +1,12 @@
-//! Channels to other processes: what `cluster` provides, and how elements become frames.
+//! Channels to other processes: the transport interface that `cluster` implements, and the encoding of
+//! elements as frames.
 //!
-//! A [`Network`] moves frames, which are bytes to it, from one process to another in order. Here are the typed ends:
-//! `remote` turns elements into frames and back on the task's own thread, `control` writes down what carries no rows; [`harness`] is for tests.
+//! A [`Network`] moves opaque frames from one process to another, in order. This module has the typed ends:
+//! `remote` converts between elements and frames on the task's own thread, `control` encodes control
+//! elements, and [`harness`] is for tests.
 //!
-//! Invariant: a channel is named by its job, generation, edge and subtasks. Two generations of a job never share one.
+//! Invariant: a channel is identified by its job, generation, edge and subtasks. Two generations of a job
+//! never share a channel.
 
 mod control;
 pub mod harness;

@@ -11,7 +11,7 @@ use crate::channel::{Receiver, Sender};
 use crate::element::Element;
 use crate::error::{OperatorError, OperatorResult};
 
-/// A batch that takes more is sent in pieces, so that no frame is much larger.
+/// A larger batch is split before it is sent, so that no frame is much larger than this.
 const MAX_BATCH_BYTES: usize = 32 << 20;
 
 pub(crate) struct RemoteSender<B: Batch> {
@@ -85,7 +85,7 @@ impl<B: Batch> Receiver<B> for RemoteReceiver<B> {
         };
         // What was damaged on its way may arrive whole the next time.
         element.map(Some).map_err(|e| {
-            OperatorError::recoverable(format!("what the process at {} sent cannot be read: {e}", self.from))
+            OperatorError::recoverable(format!("cannot decode data from the process at {}: {e}", self.from))
         })
     }
 }

@@ -1,11 +1,15 @@
-//! Says of most places that a run does not have that it has not, without a look at its index or at the disk.
+//! A Bloom filter per spill run, which rules out most absent keys without reading the run's index or the
+//! disk.
 //!
-//! A Bloom filter of lines of 32 bytes, with a bit in each of a line's four words for each place. A place costs one miss of the processor's cache, and those
-//! of many places overlap. When memory is short a filter is folded to half its size: it errs more often then, but never about a place that is there.
+//! It is a blocked Bloom filter with lines of 32 bytes. Each key position (`place`) sets one bit in each of
+//! the four words of a line, so a lookup costs one cache miss, and the misses of many lookups overlap. Under
+//! memory pressure a filter is folded to half its size, which increases false positives but never causes
+//! false negatives.
 
 use crate::read_ahead::{ROWS, read_ahead_by};
 
-/// With these about one in 100 is looked for in vain; with half as many one in 14, with a quarter one in 3.
+/// Filter bits per row. The false-positive rate is about 1 in 100; with half as many bits it is 1 in 14, and
+/// with a quarter 1 in 3.
 const BITS_A_ROW: usize = 12;
 
 const WORDS: usize = 4;
@@ -17,7 +21,7 @@ const FOLDED_LINES: usize = 16;
 #[repr(align(32))]
 struct Line([u64; WORDS]);
 
-/// One without lines lets all places pass.
+/// A blocked Bloom filter. An empty filter matches every key.
 #[derive(Debug)]
 pub(super) struct Filter(Vec<Line>);
 

@@ -1,4 +1,4 @@
-//! A run, and which of its rows were taken out.
+//! A spill run together with a bitmap of the rows that were removed from it.
 
 use std::io;
 use std::ops::Range;
@@ -8,10 +8,10 @@ use super::RowBytes;
 use super::run::Run;
 use crate::read_ahead::read_ahead;
 
-/// A page has at most so many blocks of each run.
+/// Maximum number of blocks per run in one page of results.
 const PAGE_BLOCKS: usize = 64;
 
-/// Rows that were read are passed on when they have so many bytes together.
+/// Rows that were read are passed on once they total this many bytes.
 const FOUND_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Clone)]
@@ -129,7 +129,7 @@ impl Kept {
     }
 }
 
-/// Rows that were read. Whether they are gone is looked up for many at once.
+/// Rows that were read from a run. They are checked against the removal bitmap in bulk.
 #[derive(Default)]
 struct Found {
     /// The place of each, and its number in the run.

@@ -1,4 +1,5 @@
-//! How much memory this process can have, as Linux tells it: by its machine, by its control groups (a container's, say), and by its own limit.
+//! Reads the memory limits of this process from Linux: physical memory, cgroup limits (such as a
+//! container's), and the address space limit.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -8,7 +9,7 @@ use super::cgroup::{self, Mount};
 static MOUNTS: LazyLock<Vec<Mount>> =
     LazyLock::new(|| cgroup::mounts(&read(Path::new("/proc/self/mountinfo"))));
 
-/// One of the limits, in bytes.
+/// A memory limit and the amount still free under it, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Limit {
     /// All that there is.

@@ -1,7 +1,8 @@
-//! How much memory the state of a process may take, and who has to give some back.
+//! The memory budget for the state of a process, and the choice of which operator must spill.
 //!
-//! Invariants: while all state together is within the limit nobody gives up any, however unevenly it is spread. State that cannot give any back fails its
-//! job before the memory of the process is gone, which would end all jobs there.
+//! Invariants: while the total state is within the budget, nothing is spilled, however unevenly the state is
+//! distributed. State that cannot be spilled fails its job before the process runs out of memory, which would
+//! kill all of its jobs.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,16 +11,17 @@ use std::sync::{Arc, Once, OnceLock};
 use super::machine::{self, Limit, part_of_machine};
 use crate::error::{OperatorError, OperatorResult};
 
-/// What part of a machine's memory state may take unless the configuration says otherwise: as in Flink.
+/// The default fraction of the machine's memory that state may use, as in Flink.
 pub const DEFAULT_FRACTION: f64 = 0.4;
 
-/// State leaves this part of the process's memory to all else: rows on their way, buffers of files.
+/// State leaves this fraction (1/n) of the process's memory for other uses, such as rows in flight and file
+/// buffers.
 const RESERVE_PART: u64 = 16;
 
-/// The system is asked what is left whenever a holder has grown by so much.
+/// The system's free memory is checked whenever a state holder has grown by this much.
 const STEP_BYTES: usize = 4 << 20;
 
-/// Memory for the state of operators that can put some of theirs on disk, and where that is.
+/// The memory budget and the spill directory for the state of operators that can spill.
 #[derive(Debug)]
 pub struct StateMemory {
     limit: usize,
@@ -125,7 +127,7 @@ impl StateMemory {
     }
 }
 
-/// What one holder of state uses of the memory. It is given back when the holder goes.
+/// One state holder's usage of the memory budget. It is released on drop.
 #[derive(Debug)]
 pub struct MemoryShare {
     memory: Arc<StateMemory>,
@@ -134,7 +136,7 @@ pub struct MemoryShare {
     used: usize,
 }
 
-/// Bytes of all parts of a holder.
+/// The total bytes of all parts of a state holder.
 #[derive(Debug, Default)]
 struct Holder {
     used: AtomicUsize,
@@ -206,21 +208,22 @@ impl MemoryShare {
             return Ok(());
         }
         let advice = match memory.limit {
-            usize::MAX => {
-                "Let state go to disk (state.backend.type is not hashmap, and io.tmp.dirs can be written to)"
-                    .to_owned()
-            }
+            usize::MAX => "Enable spilling (state.backend.type must not be hashmap, and io.tmp.dirs must be \
+                 writable)"
+                .to_owned(),
             limit if limit >= memory.used() => {
-                "Lower taskmanager.memory.managed.size, so that more goes to disk".to_owned()
+                "Lower taskmanager.memory.managed.size so that more state is spilled".to_owned()
             }
             _ => format!(
-                "It cannot go to disk, since {} is full or it is needed all at once (docs/operations.md, \"State and memory\"). Make room there",
+                "The state cannot be spilled, because {} is full or all of the state is needed at \
+                 once (docs/operations.md, \"State and memory\"). Free disk space there",
                 memory.directory.display()
             ),
         };
         Err(OperatorError::fatal(format!(
-            "memory is nearly gone: this operator keeps {} MiB of state and needs more, and {} of {} MiB are left. {advice}, bound it by \
-             table.exec.state.ttl, or give the process more memory",
+            "out of memory: this operator holds {} MiB of state and needs more, but only {} of {} \
+             MiB are free. {advice}, bound the state with table.exec.state.ttl, or give the process \
+             more memory",
             used >> 20,
             free >> 20,
             all >> 20
@@ -316,7 +319,7 @@ mod tests {
         let error = grow(&mut large, 410, 100).unwrap_err();
         assert!(!error.is_recoverable(), "a restart would take the same again");
         assert!(
-            error.to_string().contains("keeps 410 MiB") && error.to_string().contains("60 of 1000 MiB"),
+            error.to_string().contains("holds 410 MiB") && error.to_string().contains("60 of 1000 MiB"),
             "{error}"
         );
         FREE.store(10 * MIB, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Several runs read as one, in the order of places.
+//! Merges several spill runs into one stream, ordered by key group and key hash.
 
 use std::hint::select_unpredictable;
 use std::io;
@@ -7,10 +7,10 @@ use std::ops::Range;
 use super::kept::Kept;
 use super::run::Block;
 
-/// Blocks that are read at once.
+/// Number of blocks that are read at once.
 const BLOCKS: usize = 32;
 
-/// Rows that were not taken out, as they were when this was made.
+/// The merged rows of several runs, excluding those that had been removed when this was created.
 pub(super) struct Merged {
     /// Of the runs that have more.
     cursors: Vec<Cursor>,
@@ -18,7 +18,7 @@ pub(super) struct Merged {
     places: Vec<u64>,
 }
 
-/// A row of a run.
+/// The read position in one run.
 struct Cursor {
     kept: Kept,
     /// The blocks that were read, and their bytes.

@@ -1,15 +1,19 @@
-//! State by key that has no room in memory: rows on local disk, which come back when their keys do.
+//! Spills keyed state to local disk, and reloads a key's rows when the key is accessed again.
 //!
-//! A row is bytes, and has a [place]: its key group, and then the hash of its key. Rows are written in [`run`]s, each in the order of places, so that
-//! many keys are looked up in one pass and a checkpoint finds key group after key group. Nothing is ever changed in a run: what is taken out
-//! is marked, and runs are merged on a thread of their own when there are many.
+//! A row is a byte string with a sort position ([place]): its key group, followed by the hash of its key.
+//! Rows are written in sorted [`run`]s, so many keys can be looked up in one pass, and a checkpoint can read
+//! one key group after another. Runs are immutable: reloaded rows are marked as removed, and a background
+//! thread merges runs when there are many.
 //!
-//! Invariants: a key's rows are either in memory or here, in one run. Nothing is left on disk when the process is gone.
+//! Invariants: a key's rows are either in memory or in exactly one run. Nothing remains on disk after the
+//! process exits.
 //!
-//! - [`memory`]: how much room there is, and who has to make some; [`machine`]: what the system says of it; `cgroup`: container limits
-//! - [`wide`]: keys that are too large to go and come as a whole
-//! - `run`, `filter`, `kept`, `merge`: files, what says that a key is not in one, which rows were taken out, several files as one
-//! - `directory`: the few open files that all runs share; `failure`: when it is full or unusable; `background`: merge threads
+//! - [`memory`]: the memory budget, and which operator must spill; [`machine`]: system memory limits;
+//!   `cgroup`: container limits
+//! - [`wide`]: keys whose state is too large to spill and reload as a whole
+//! - `run`, `filter`, `kept`, `merge`: run files, Bloom filters, removal bitmaps, and merging
+//! - `directory`: the few open files that all runs share; `failure`: a full or unusable directory;
+//!   `background`: merge threads
 
 mod background;
 mod cgroup;
@@ -48,32 +52,34 @@ use crate::key_group::key_group;
 use crate::notice;
 use crate::time::Timestamp;
 
-/// So many runs of about the same size are merged.
+/// Number of similarly sized runs that are merged together.
 const MERGED: usize = 6;
 
-/// With so many runs whoever adds one waits until some are merged.
+/// With this many runs, adding another one blocks until some are merged.
 const MOST_RUNS: usize = 32;
 
-/// Runs that could not be merged, for want of room mostly, are merged no sooner than after this.
+/// Delay before a failed merge is retried. The usual cause is a full disk.
 const MERGE_PAUSE: Duration = Duration::from_secs(60);
 
-/// All filters together take no more of the memory than this part.
+/// All Bloom filters together use at most this fraction (1/n) of the memory.
 const FILTER_PART: usize = 4;
 
-/// The indexes of all runs take about this part of the memory, or [`LEAST_INDEX_BYTES`]: blocks grow with what is on disk.
+/// The indexes of all runs use about this fraction (1/n) of the memory, or [`LEAST_INDEX_BYTES`]. The block
+/// size grows with the spilled data.
 const INDEX_PART: usize = 16;
 const LEAST_INDEX_BYTES: usize = 256 << 10;
 
-/// A whole block is read for one row, so that a small one is quicker.
+/// The range of block sizes. A lookup reads a whole block for one row, so small blocks are faster.
 const BLOCK_BYTES: RangeInclusive<usize> = 1 << 10..=16 << 10;
 
-/// Those of rows that have no memory for being found, since they are read in their order.
+/// The block size for rows that are read sequentially, and therefore get no memory for lookups.
 const ORDERED_BLOCK_BYTES: usize = 4 << 10;
 
-/// Blocks of a run that [`Spilled::take_before`] reads at a time.
+/// Number of blocks per run that [`Spilled::take_before`] reads at a time.
 const BLOCKS_AT_ONCE: usize = 64;
 
-/// While runs were merged more rows may have been taken out of them than are looked for without a pause of the stream.
+/// Maximum number of rows that are marked as removed at a time. If more were removed during a merge, they are
+/// marked in the background, so that the stream does not pause.
 const MARKED_AT_ONCE: usize = 1 << 16;
 
 /// Where the rows of a key are: the upper 16 bits are its key group.
@@ -99,7 +105,7 @@ fn places(key_groups: &Range<u16>) -> Range<u64> {
     u64::from(key_groups.start) << 48..u64::from(key_groups.end) << 48
 }
 
-/// Rows on local disk.
+/// Rows that were spilled to local disk.
 #[derive(Debug)]
 pub struct Spilled {
     directory: PathBuf,
@@ -121,7 +127,7 @@ pub struct Spilled {
     buffer: Vec<u8>,
 }
 
-/// Runs that become one.
+/// A merge of runs that is in progress.
 #[derive(Debug)]
 struct Merging {
     from: Vec<Arc<Run>>,
@@ -390,7 +396,7 @@ impl Spilled {
         if let Err(error) = merged {
             let error = self.failed(&error);
             notice::warn(format_args!(
-                "{error}. Until then its files are not merged, and lookups are slower"
+                "{error}. Until then, spill files are not merged and lookups are slower"
             ));
             self.merges_from = Some(Instant::now() + MERGE_PAUSE);
         }
@@ -528,7 +534,7 @@ fn merged(
     writer.finish().map(|run| Some(Kept::new(run, turn, number)))
 }
 
-/// Takes rows that are added.
+/// Receives the rows of a new spill run.
 pub struct Rows<'a> {
     run: RunWriter,
     directory: &'a Path,
@@ -544,7 +550,7 @@ impl Rows<'_> {
     }
 }
 
-/// Rows as they were at a moment.
+/// A point-in-time snapshot of spilled rows.
 pub struct Snapshot {
     runs: Vec<Kept>,
     directory: PathBuf,

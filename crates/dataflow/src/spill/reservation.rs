@@ -14,7 +14,7 @@ use crate::error::{OperatorError, OperatorResult};
 /// Smaller reservations are granted without reading the system's limits: ordinary batches pay nothing.
 const MIN_CHECKED_BYTES: usize = 32 << 20;
 
-/// The part of each limit that reservations leave free for small allocations.
+/// Reservations leave this fraction (1/n) of each limit free for small allocations.
 const HEADROOM_PART: u64 = 32;
 
 /// The bytes of all live reservations of the process.
@@ -41,7 +41,7 @@ impl Reservation {
         match exceeded(&limits, address_space, total, can_allocate) {
             None => Ok(reservation),
             Some(Limit { all, free }) => Err(OperatorError::fatal(format!(
-                "memory is nearly gone: {purpose} needs {} MiB, and {} of {} MiB are left. Use fewer or \
+                "out of memory: {purpose} needs {} MiB, but only {} of {} MiB are free. Use fewer or \
                  shorter values, or give the process more memory",
                 bytes >> 20,
                 free.saturating_sub((total - reservation.0) as u64) >> 20,
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn a_rejected_reservation_is_released() {
         let error = Reservation::new(usize::MAX, "a test").unwrap_err();
-        assert!(error.to_string().starts_with("memory is nearly gone: a test needs"), "{error}");
+        assert!(error.to_string().starts_with("out of memory: a test needs"), "{error}");
         assert!(!error.is_recoverable(), "a restart would need the same again");
         assert!(Reservation::new(MIN_CHECKED_BYTES, "a test").is_ok());
     }

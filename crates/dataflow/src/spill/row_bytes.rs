@@ -1,6 +1,6 @@
-//! Rows on their way to and from the disk, without an allocation for each.
+//! A buffer of serialized rows for spilling and reloading, which avoids one allocation per row.
 
-/// Rows as bytes, one behind the other.
+/// Serialized rows, stored contiguously.
 #[derive(Debug, Default)]
 pub struct RowBytes {
     bytes: Vec<u8>,

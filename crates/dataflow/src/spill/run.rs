@@ -1,9 +1,11 @@
-//! A run: rows in the order of their places, in a file that is written once and read block by block.
+//! A spill run: an immutable file of rows sorted by position (`place`: key group and key hash), which is read
+//! block by block.
 //!
-//! A block has the CRC-32 of all that follows in it (u32), the number of its rows (u32) and of the rows before it (u64), the place of each row
-//! (u64), where each ends (u32), and the rows; numbers are little endian.
+//! A block consists of the CRC-32 of its remaining bytes (u32), its row count (u32), the number of rows
+//! before it (u64), each row's position (u64), each row's end offset (u32), and the rows. Numbers are
+//! little-endian.
 //!
-//! Invariant: rows of one place are in one block.
+//! Invariant: all rows with the same position are in one block.
 
 use std::hint::select_unpredictable;
 use std::io::{self, ErrorKind};
@@ -17,10 +19,10 @@ use crate::channel::lock;
 use crate::time::Timestamp;
 
 const HEAD: usize = 16;
-/// What a block takes in the index.
+/// Size of a block's index entry.
 pub(super) const INDEX_BYTES: usize = size_of::<(u64, u64)>();
 
-/// See the module.
+/// An immutable, sorted file of spilled rows, with its block index and Bloom filter.
 #[derive(Debug)]
 pub(super) struct Run {
     file: RunFile,
@@ -132,7 +134,7 @@ impl Run {
                 let place = self.start(block);
                 return Err(io::Error::new(
                     ErrorKind::InvalidData,
-                    format!("the block at byte {place} is damaged"),
+                    format!("the block at offset {place} is corrupt"),
                 ));
             }
         }

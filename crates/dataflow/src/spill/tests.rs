@@ -258,7 +258,7 @@ fn a_damaged_block_is_found_when_it_is_read() {
     let run = &both.spilled.runs[0].run;
     run.file().corrupt(run.file_bytes() / 2);
     let read = both.spilled.snapshot(None).read(|_, _| Ok(())).expect_err("it is damaged");
-    assert!(read.to_string().contains("is damaged"), "{read}");
+    assert!(read.to_string().contains("is corrupt"), "{read}");
 }
 
 #[test]

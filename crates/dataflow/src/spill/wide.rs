@@ -1,8 +1,10 @@
-//! Wide keys: those that keep so much that they cannot go to disk and come back as a whole, such as the distinct values of a day or the rows of a join's most
-//! frequent key. The key stays in memory; its entries go to disk, and come back one by one, by their hash, or page by page.
+//! Spills wide keys, whose state is too large to spill and reload as a whole, such as the distinct values of
+//! a day or the rows of a join's most frequent key. The key stays in memory. Its entries are spilled, and
+//! reloaded individually by hash, or page by page.
 //!
-//! Invariants: an entry is either in memory or here. A key is wide for as long as it has entries here. Its entries are next to each other in each run, under a
-//! number that no other key has had, so that they are read and dropped without a look at those of others.
+//! Invariants: an entry is either in memory or on disk. A key is wide for as long as it has spilled entries.
+//! Its entries are contiguous in each run, under a number that is never reused, so they can be read and
+//! dropped without touching those of other keys.
 
 use std::ops::Range;
 use std::path::Path;
@@ -14,14 +16,14 @@ use super::{RowBytes, Snapshot, Spilled};
 use crate::error::{OperatorError, OperatorResult};
 use crate::renumbering::Renumbering;
 
-/// A place has the number of the key, and so many bits of the entry's hash.
+/// Number of bits of an entry's hash in its sort position. The remaining bits hold the key's number.
 const HASH_BITS: u32 = 36;
 
-/// Entries that are encoded, or given, at a time.
+/// Number of entries that are encoded or returned at a time.
 const ENTRIES: usize = 1 << 16;
 const ENTRIES_BYTES: usize = 8 << 20;
 
-/// What a holder of state has for its wide keys.
+/// The spill directory and the memory budget for a state holder's wide keys.
 #[derive(Debug, Clone, Copy)]
 pub struct Room<'a> {
     /// Where entries go.
@@ -42,7 +44,7 @@ pub fn is_good_part(entries: usize, all: usize) -> bool {
     entries > all / 4
 }
 
-/// The entries on disk of all wide keys of a table, by the ids that the keys have there.
+/// The spilled entries of all wide keys of a table, by key id.
 #[derive(Debug, Default)]
 pub struct Wide {
     /// With the memory that was last said to be there.
@@ -53,7 +55,7 @@ pub struct Wide {
     dropped: Vec<u64>,
 }
 
-/// Those of a key.
+/// The number under which one key's entries are spilled, and their count.
 #[derive(Debug, Clone, Copy)]
 struct Entries {
     number: u64,
@@ -68,7 +70,7 @@ fn places(number: u64) -> Range<u64> {
     place(number, 0)..place(number + 1, 0)
 }
 
-/// What is left of the entries that [`Wide::detach`] has taken from a key.
+/// The remaining entries that [`Wide::detach`] has detached from a key.
 #[derive(Debug)]
 pub struct Detached(Range<u64>);
 
@@ -118,8 +120,10 @@ impl Wide {
         mut encode: impl FnMut(&[T], &mut RowBytes) -> OperatorResult<()>,
     ) -> OperatorResult<()> {
         self.remove_dropped()?;
-        let (spilled, memory) =
-            self.disk.as_mut().ok_or_else(|| OperatorError::fatal("wide keys have no room"))?;
+        let (spilled, memory) = self
+            .disk
+            .as_mut()
+            .ok_or_else(|| OperatorError::fatal("no spill storage is configured for wide keys"))?;
         let mut added: HashMap<u32, Entries, RandomState> = HashMap::default();
         let placed = entries.into_iter().map(|(key, hash, entry)| {
             let of_key = added.entry(key).or_insert_with(|| {
@@ -134,7 +138,7 @@ impl Wide {
         let mut placed: Vec<(u64, T)> = placed.collect();
         if (self.next + 1) >> (u64::BITS - HASH_BITS) > 0 {
             return Err(OperatorError::recoverable(
-                "the numbers for keys with much state are used up until the task restarts",
+                "the ids for spilled wide keys are exhausted until the task restarts",
             ));
         }
         placed.sort_unstable_by_key(|(place, _)| *place);
@@ -260,7 +264,7 @@ impl Wide {
     }
 }
 
-/// The entries of some keys as they were at a moment.
+/// A point-in-time snapshot of the spilled entries of some wide keys.
 pub struct WideSnapshot {
     rows: Snapshot,
     numbers: Vec<(u64, u32)>,

@@ -1,6 +1,7 @@
-//! Rows of a state as the frames of a checkpoint, key group after key group.
+//! Encodes the rows of a keyed state as checkpoint frames, one key group after another.
 //!
-//! Invariant: the rows of a key stay in their order. No row is copied before its frame is made, so that a checkpoint needs little memory beside them.
+//! Invariant: the rows of a key keep their order. No row is copied before its frame is built, so a checkpoint
+//! needs little additional memory.
 
 use crate::batch::Batch;
 use crate::checkpoint::parts::PART_BYTES;
@@ -8,20 +9,21 @@ use crate::error::OperatorResult;
 use crate::key_group::{KeySelector, key_group};
 use crate::state::StateWriter;
 
-/// A frame has at most so many rows, of about so many bytes.
+/// Maximum number of rows in a frame. Its size in bytes is bounded too.
 pub(super) const FRAME_ROWS: usize = 1 << 16;
 const FRAME_BYTES: usize = 4 << 20;
 
-/// Its rows may be far larger than the others of their batches. So these have no more bytes together, unless it is one.
+/// Maximum total size of the source batches of one frame, unless there is only one. The selected rows may be
+/// far larger than the other rows of their batches.
 const SOURCE_BYTES: usize = 256 << 20;
 
-/// What a frame takes beside its rows, mostly.
+/// The typical overhead of a frame in addition to its rows.
 const HEAD_BYTES: usize = 4 << 10;
 
 /// Rows that are hashed at a time.
 const HASHED_ROWS: usize = 1 << 16;
 
-/// Some rows of a batch.
+/// A batch with a selection of its rows.
 #[derive(Debug)]
 pub struct Picked<B> {
     /// The batch.
@@ -82,7 +84,7 @@ impl<B: Batch> Sorted<B> {
     }
 }
 
-/// Rows that become a frame.
+/// The rows gathered for the next frame.
 struct Gathered<'a, B> {
     sources: Vec<&'a B>,
     source_bytes: usize,
@@ -100,7 +102,7 @@ impl<B: Batch> Gathered<'_, B> {
     }
 }
 
-/// A state that is being written.
+/// Writes the frames of one state.
 pub(super) struct Frames {
     name: &'static str,
     fingerprint: String,

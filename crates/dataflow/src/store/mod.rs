@@ -1,10 +1,11 @@
-//! One contract for keyed state: what every store of it can do, whatever it keeps and wherever it keeps it.
+//! The common interface of keyed state stores, independent of their content and storage.
 //!
-//! An operator asks its store about many keys at a time, in the store's own terms. What becomes of the state is the same for all of them, and is
-//! done here: [`KeyedShare`] restores it, moves it by key group and writes it to checkpoints.
+//! An operator accesses its store for many keys at a time, through the store's own API. The life cycle of the
+//! state is the same for all stores, and is implemented here: [`KeyedShare`] restores it, redistributes it by
+//! key group, and writes it to checkpoints.
 //!
-//! Invariants: the rows of a key come back in their order. The watermark is written for every key group of the subtask, so that it reaches
-//! every heir.
+//! Invariants: the rows of a key are restored in their order. The watermark is written for every key group of
+//! the subtask, so that it reaches every subtask that inherits one.
 
 mod frames;
 
@@ -24,10 +25,10 @@ use crate::state::{RestoredState, SnapshotFn, StateKind, StateWriter};
 use crate::time::{MIN_WATERMARK, Timestamp};
 
 const WATERMARK: &str = "watermark";
-/// Both names of its type that there are; the first is written.
+/// The two accepted type names of the watermark state. The first is written.
 const WATERMARK_TYPES: [&str; 2] = ["i64", "BIGINT"];
 
-/// State by key: an operator, or the part of it that keeps something.
+/// A store of keyed state: an operator, or its stateful part.
 pub trait KeyedStore {
     /// Where the store remembers which key groups it has.
     fn share(&mut self) -> &mut KeyedShare;
@@ -43,7 +44,7 @@ pub trait KeyedStore {
     /// # Errors
     /// When a key cannot be read.
     fn retain(&mut self, kept: &KeptKeyGroups) -> OperatorResult<()> {
-        Err(OperatorError::fatal(format!("this state cannot be reduced to {kept:?}")))
+        Err(OperatorError::fatal(format!("this state cannot be restricted to the key groups {kept:?}")))
     }
 
     /// All that a checkpoint is to hold. Called on the task's thread: what takes time belongs into the answers.
@@ -63,7 +64,8 @@ pub trait KeyedStore {
     }
 }
 
-/// Writes one state to a checkpoint by key group, and is told how many of these there are. Runs on another thread.
+/// Writes one captured state to a checkpoint by key group, given the number of key groups. It runs on another
+/// thread.
 pub type Captured = Box<dyn FnOnce(&mut StateWriter, u16) -> OperatorResult<()> + Send>;
 
 /// The state `name` as rows, which `keys` assigns to key groups and `rows` makes. `fingerprint` describes the types inside; restoring under another
@@ -92,7 +94,7 @@ pub fn captured_picked<B: Batch>(
     })
 }
 
-/// Rows that are read on another thread, and given in parts, since they may not fit in memory together.
+/// Reads rows on another thread and yields them in chunks, since they may not fit into memory together.
 pub type Parts<B> = Box<dyn FnOnce(&mut dyn FnMut(B) -> OperatorResult<()>) -> OperatorResult<()> + Send>;
 
 /// As [`captured`], for such rows.
@@ -111,7 +113,7 @@ pub fn captured_parts<B: Batch>(
     })
 }
 
-/// Rows on disk, which several states of an operator may have there together.
+/// Decodes spilled rows. Several states of an operator may share the same spill storage.
 pub trait Spill: Send + Sync + 'static {
     /// What they are made into.
     type Batch: Batch;
@@ -161,7 +163,7 @@ pub fn captured_spilled(states: Vec<(&'static str, String)>, rows: Snapshot, for
     })
 }
 
-/// The key groups that a subtask has of an operator's state.
+/// The key groups of an operator's state that one subtask owns.
 #[derive(Debug, Clone)]
 pub struct KeyedShare {
     max_parallelism: u16,
@@ -261,7 +263,7 @@ pub fn watermarks(restored: &RestoredState) -> OperatorResult<BTreeMap<u16, Time
         for frame in layer.keyed(WATERMARK, known.unwrap_or(WATERMARK_TYPES[0]))? {
             let (group, bytes) = frame?;
             let bytes = <[u8; 8]>::try_from(bytes.as_ref())
-                .map_err(|_| OperatorError::fatal("a watermark in the checkpoint has not 8 bytes"))?;
+                .map_err(|_| OperatorError::fatal("corrupt watermark in the checkpoint: expected 8 bytes"))?;
             by_group.insert(group, Timestamp::from_le_bytes(bytes));
         }
     }

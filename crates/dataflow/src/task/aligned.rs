@@ -1,6 +1,6 @@
-//! A source's part in watermark alignment: it tells how far it is, and waits when it is too far.
+//! The source's side of watermark alignment: it reports its watermark, and pauses when it is too far ahead.
 //!
-//! Invariant: it tells of each change, but not more often than once per interval. It is told what time it is.
+//! Invariant: every change is reported, but at most once per interval. The caller supplies the time.
 
 use std::time::{Duration, Instant};
 

@@ -53,7 +53,7 @@ impl TaskDriver {
             Phase::Opening(setup, operators) => {
                 let events = setup.events.clone();
                 self.phase = Phase::Running((self.graph.vertices[self.id.vertex].body)(*setup, operators)?);
-                tracing::info!("the task runs");
+                tracing::info!("task started");
                 events(TaskEvent::Running(self.id));
                 Ok(Schedule::Now)
             }

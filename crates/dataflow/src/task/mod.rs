@@ -38,7 +38,7 @@ use crate::time::{Clock, Timestamp};
 /// Name and fingerprint of the list state that holds a source's splits.
 pub(crate) const SPLITS: (&str, &str) = ("$splits", "split v1");
 
-/// Which subtask, of which attempt.
+/// Identifies one attempt of a subtask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct TaskId {
     /// The vertex.
@@ -49,7 +49,7 @@ pub struct TaskId {
     pub attempt: u32,
 }
 
-/// How a task has passed a barrier, in milliseconds.
+/// The alignment and snapshot durations of a task for one barrier, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Passage {
     /// From its coming on the first channel to its coming on the last.
@@ -58,7 +58,7 @@ pub struct Passage {
     pub captured_ms: u64,
 }
 
-/// What tasks tell the executor that hosts them.
+/// An event that a task reports to its executor.
 pub(crate) enum TaskEvent {
     /// Its operators are open.
     Running(TaskId),
@@ -87,10 +87,10 @@ pub(crate) enum TaskEvent {
     Exited { task: TaskId, failure: Option<OperatorError> },
 }
 
-/// Takes what tasks tell.
+/// Receives the events of tasks.
 pub(crate) type TaskEvents = Arc<dyn Fn(TaskEvent) + Send + Sync>;
 
-/// What a body is made from.
+/// The parameters for creating a task body.
 pub(crate) struct TaskSetup {
     pub(crate) id: TaskId,
     pub(crate) parallelism: usize,
@@ -117,7 +117,7 @@ pub(crate) struct TaskSetup {
     pub(crate) kept: (Range<u16>, BTreeSet<String>),
 }
 
-/// What a task that stands still is from now on.
+/// The new identity and setup of a paused task that is reused as another subtask.
 pub(crate) struct Reassignment {
     /// The plan in which it is that.
     pub(crate) graph: Arc<JobGraph>,
@@ -145,7 +145,7 @@ impl TaskSetup {
         let Some(kept) = kept.filter(|kept| kept.uid == node.uid) else {
             // The state that it would have is not in the context.
             return Err(OperatorError::recoverable(format!(
-                "operator `{}` was to be kept and is not there",
+                "operator `{}` was expected to be reused, but is missing",
                 node.name
             )));
         };

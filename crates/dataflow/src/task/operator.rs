@@ -49,8 +49,9 @@ pub(crate) fn operator_body<I: Rows, O: Batch>(
     let side_outputs = SideOutputs::default();
     let kept = kept.map(|kept| kept.downcast::<Operators<I, O>>()).transpose();
     // From the checkpoint it can begin anew.
-    let kept =
-        kept.map_err(|_| OperatorError::recoverable("the operators of the task are of another plan"))?;
+    let kept = kept.map_err(|_| {
+        OperatorError::recoverable("cannot reuse the task's operators: they belong to a different plan")
+    })?;
     let open = |setup: &TaskSetup, kept| setup.begin(head, kept, &side_outputs);
     let shared = Shared::open(&mut setup, &side_outputs, kept.map(|kept| *kept), open, rest)?;
     let gate = Gate::new(receivers, setup.reads_in_order);
@@ -91,7 +92,7 @@ impl<I: Rows, O: Batch> OperatorTask<I, O> {
                 Mail::Reassign(other) => return Ok(Some(Step::Become(other))),
                 Mail::Exit => return Ok(Some(Step::Exit)),
                 Mail::Trigger(_) | Mail::Assign(_) | Mail::LimitWatermark(_) | Mail::Pause(_) => {
-                    return Err(OperatorError::fatal("an order for a source reached a task that is none"));
+                    return Err(OperatorError::fatal("a command for a source was sent to a non-source task"));
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! What both kinds of task have in common: their operators, their output, and the one place to wait.
+//! The part that source tasks and operator tasks have in common: their operator chain, their output, and the
+//! single point at which they wait.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ pub(super) enum WaitFor {
     Mail,
 }
 
-/// Counts the time of a task until it ends, however it does.
+/// A guard that accounts a task's time until the task ends, in whatever way.
 struct Spending(Arc<TaskMetrics>);
 
 impl Spending {
@@ -54,13 +55,13 @@ impl Drop for Spending {
     }
 }
 
-/// The operators of a task that another one goes on with.
+/// The operators of a task, handed over for reuse by another task.
 pub(super) struct Operators<I, O> {
     head: Link<I, O>,
     chain: Vec<Link<O, O>>,
 }
 
-/// The operators of a task, and what surrounds them.
+/// A task's operator chain, output and runtime context.
 pub(super) struct Shared<I, O> {
     pub(super) id: TaskId,
     pub(super) mailbox: Arc<Mailbox>,

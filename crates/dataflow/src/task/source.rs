@@ -1,4 +1,4 @@
-//! A task that reads from the outside.
+//! A task that reads from a source.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -159,7 +159,7 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
                 Mail::Resume => self.standing = false,
                 Mail::Reassign(_) => {
                     return Err(OperatorError::fatal(
-                        "a source was told to be another subtask: it begins anew",
+                        "a source task cannot be reassigned to another subtask: it must be restarted",
                     ));
                 }
                 Mail::Exit => return Ok(true),
@@ -181,7 +181,8 @@ impl<S: Batch, B: Batch> SourceTask<S, B> {
         match self.last.take_if(|barrier| barrier.checkpoint <= checkpoint) {
             Some(Barrier { kind: BarrierKind::Stop { drain: true }, .. }) if !self.shared.finished => {
                 Err(OperatorError::recoverable(
-                    "the job was being drained and its savepoint was given up: event time cannot go back from its end",
+                    "the savepoint was aborted while the job was being drained: event time cannot go \
+                     back from the maximum watermark",
                 ))
             }
             _ => Ok(()),
@@ -448,5 +449,5 @@ pub(crate) fn encode_split(split: &Split) -> OperatorResult<Vec<u8>> {
 /// Reads what a source wrote under [`SPLITS`].
 pub(crate) fn decode_split(bytes: &[u8]) -> OperatorResult<Split> {
     postcard::from_bytes(bytes)
-        .map_err(|e| OperatorError::fatal(format!("a split in the checkpoint is damaged: {e}")))
+        .map_err(|e| OperatorError::fatal(format!("a split in the checkpoint is corrupt: {e}")))
 }

@@ -1,16 +1,17 @@
-//! The watermark of a source's reader, of those of its splits.
+//! Computes a source reader's watermark from the watermarks of its splits. A pure state machine: the caller
+//! supplies the time.
 //!
-//! Invariants: the reader's watermark is the smallest of the splits that are not idle, begun or not, and never goes back; the
-//! reader is idle when all its splits are. A pure state machine: it is told what time it is.
+//! Invariants: the reader's watermark is the minimum over its non-idle splits, started or not, and never
+//! decreases. The reader is idle when all its splits are.
 
 use std::time::{Duration, Instant};
 
 use crate::time::{MAX_WATERMARK, MIN_WATERMARK, Timestamp};
 
-/// A split that is silent, but has something to read, is looked at again after this time.
+/// A split that emits no records but has unread data is checked again after this time.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// A split without a record for so long is quiet: where it holds others back, somebody is told.
+/// A split with no record for this long counts as quiet. If it holds back other splits, a warning is raised.
 pub(super) const QUIET: Duration = Duration::from_secs(30);
 
 struct SplitTime {

@@ -336,8 +336,8 @@ impl World {
     /// Whether a request was refused before it had begun.
     fn refused(&self, request: RequestId, answer: &Result<CheckpointId, String>) -> bool {
         let Err(reason) = answer else { return false };
-        let full = self.waiting.range(..request).count() >= MAX_REQUESTS && reason.contains("ask again");
-        full || reason.contains("come to its end")
+        let full = self.waiting.range(..request).count() >= MAX_REQUESTS && reason.contains("retry later");
+        full || reason.contains("the job has finished")
     }
 
     fn pause_after_savepoint(&mut self) {
@@ -430,7 +430,7 @@ fn no_order_of_events_breaks_the_rules_of_checkpoints() {
         "kind: Final",
         "WriteFailed",
         "Suspended",
-        "it took longer",
+        "it timed out",
         "TooManyFailed",
         "a task failed",
         "kind: Reconfigure",
@@ -438,7 +438,7 @@ fn no_order_of_events_breaks_the_rules_of_checkpoints() {
         "kind: Rescale",
         "kind: Stop",
         "Answered",
-        "come to its end",
+        "the job has finished",
     ] {
         assert!(count(what) > SEEDS as usize / 50, "{what}: {}", count(what));
     }

@@ -187,7 +187,7 @@ fn a_job_that_fails_after_a_savepoint_repeats_nothing() {
         for n in 0.. {
             match ask(&job, Trigger::Savepoint(directory.path().join(format!("{fuse}-{n}")))) {
                 Ok(_) => taken += 1,
-                Err(reason) if reason.contains("has ended") || reason.contains("its end") => break,
+                Err(reason) if reason.contains("has ended") || reason.contains("has finished") => break,
                 Err(_) => {}
             }
         }
@@ -237,7 +237,7 @@ fn only_savepoints_are_disposed_of_and_only_what_is_theirs() {
     let directory = temp_dir();
     let savepoint = directory.path().join("s");
     let error = dispose(&savepoint).expect_err("there is none").to_string();
-    assert!(error.contains("no savepoint"), "{error}");
+    assert!(error.contains("not a savepoint"), "{error}");
     let job = begin(&setup((1, 1, 1)), &Committed::default());
     ask(&job, Trigger::Savepoint(savepoint.clone())).expect("complete");
     std::fs::write(savepoint.join("notes.txt"), "mine").expect("writable");

@@ -231,23 +231,23 @@ fn a_query_of_other_columns_than_the_records_is_refused_before_the_job_starts() 
     };
     refused(
         "SELECT auction, bidder AS n FROM bids",
-        "Column 'n' is STRING, which a field of BIGINT NOT NULL does not take.",
+        "Column 'n' is of type STRING, which cannot be assigned to a field of type BIGINT NOT NULL.",
         "auction: BIGINT NOT NULL, n: STRING",
     );
     refused(
         "SELECT auction, CAST(bidder AS BIGINT) AS n FROM bids",
-        "Column 'n' is BIGINT and can be NULL where a field of BIGINT NOT NULL cannot; make it an Option, or use COALESCE.",
+        "Column 'n' of type BIGINT is nullable where the field of type BIGINT NOT NULL is not; make the field an Option, or use COALESCE.",
         "auction: BIGINT NOT NULL, n: BIGINT",
     );
     refused(
         "SELECT auction, auction AS m FROM bids",
-        "No field is called 'm'; add one, or do not select it.",
+        "The record has no field named 'm'; add one, or do not select the column.",
         "auction: BIGINT NOT NULL, m: BIGINT NOT NULL",
     );
-    refused("SELECT auction FROM bids", "No column is called 'n'.", "auction: BIGINT NOT NULL");
+    refused("SELECT auction FROM bids", "The query has no column named 'n'.", "auction: BIGINT NOT NULL");
     refused(
         "SELECT auction, auction AS n, auction AS n FROM bids",
-        "Two columns are called 'n'; rename one with AS.",
+        "Two columns are named 'n'; rename one with AS.",
         "auction: BIGINT NOT NULL, n: BIGINT NOT NULL, n: BIGINT NOT NULL",
     );
 }
@@ -257,7 +257,7 @@ fn an_updating_query_is_no_stream_of_rows() {
     let message = refused("SELECT auction, COUNT(*) AS n FROM bids GROUP BY auction");
     assert!(
         message.starts_with(
-            "A stream of rows doesn't support consuming update changes which is produced by node \
+            "An insert-only stream doesn't support consuming update changes which is produced by node \
              GroupAggregate(groupBy=[auction]"
         ),
         "{message}"
@@ -280,7 +280,7 @@ fn two_event_times_are_refused() {
     let message = refused(
         "SELECT a.auction, a.auction AS n, a.at, b.at AS bt FROM bids a JOIN bids b ON a.auction = b.auction AND a.at BETWEEN b.at - INTERVAL '1' SECOND AND b.at",
     );
-    assert!(message.contains("No field is called 'at'"), "{message}");
+    assert!(message.contains("The record has no field named 'at'"), "{message}");
     let mut job = Job::new(1);
     let stream = job.source("bids", bids(), 2);
     job.register("bids", &stream, None).unwrap();
@@ -298,7 +298,7 @@ fn a_stream_of_another_graph_is_refused() {
     job.graph = JobGraph::new(128);
     for others in ["other", "more"] {
         let error = add_query::<Row>(&job.session, &mut job.graph, &query).unwrap_err().to_string();
-        assert!(error.contains("belongs to another job, which was started already"), "{error}");
+        assert!(error.contains("belongs to another job, which has already started"), "{error}");
         let other = job.source(others, bids(), 2);
         job.register(others, &other, None).unwrap();
     }

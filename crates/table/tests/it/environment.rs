@@ -216,7 +216,7 @@ fn errors_show_the_place_in_the_text() {
         "{message}"
     );
     let message = refused(env.sql::<Count>("SELECT visitor, COUNT(*) AS n FROM clicks GROUP BY visitor"));
-    assert!(message.contains("A stream of rows doesn't support consuming update changes"), "{message}");
+    assert!(message.contains("An insert-only stream doesn't support consuming update changes"), "{message}");
     let message = refused(env.sql::<Row>("SELECT 1; SELECT 2"));
     assert!(message.contains("Expected a single query, but found 2 statements"), "{message}");
     let message =
@@ -224,7 +224,8 @@ fn errors_show_the_place_in_the_text() {
             "SELECT visitor FROM clicks WHERE secondsSpent > CAST(CONFIG('rules', 'most') AS INT)",
         ));
     assert!(
-        message.contains("CONFIG (of document 'rules') in the SQL of a program is not supported"),
+        message
+            .contains("CONFIG (for document 'rules') in SQL that is embedded in a program is not supported"),
         "{message}"
     );
     let message = refused(env.execute_sql("SELECT 1"));
@@ -244,7 +245,7 @@ fn streams_of_another_environment_or_job_are_refused() {
     env.create_temporary_view("clicks", env.from_collection(clicks())).unwrap();
     env.execute("first").unwrap();
     let message = refused(env.sql::<Row>("SELECT visitor FROM clicks"));
-    assert!(message.contains("belongs to another job, which was started already"), "{message}");
+    assert!(message.contains("belongs to another job, which has already started"), "{message}");
     assert!(env.drop_temporary_view("clicks"));
     assert!(!env.drop_temporary_view("clicks"));
     env.create_temporary_view("clicks", env.from_collection(clicks())).unwrap();
@@ -270,7 +271,7 @@ fn a_value_that_its_column_does_not_hold_fails_the_job_by_name() {
         message.contains("cannot convert a record to a table row: column `when`: 3084-12-12"),
         "{message}"
     );
-    assert!(message.contains("is beyond what TIMESTAMP(9) NOT NULL holds"), "{message}");
+    assert!(message.contains("is out of range for TIMESTAMP(9) NOT NULL"), "{message}");
 }
 
 #[test]

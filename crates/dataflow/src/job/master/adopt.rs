@@ -1,8 +1,9 @@
-//! Taking over the tasks of a master that is gone.
+//! Adopts the running tasks of a previous job master after a failover.
 //!
-//! Invariants: a region whose tasks all run as they were assigned, from the same plan, goes on as it is; any other starts from
-//! the latest checkpoint, with the tasks of it that stand still behind that as they are. What the former master had in flight above that is given up, and its numbers are not used again. A
-//! split is with the reader that has it, or with the enumerator.
+//! Invariants: a region keeps running if all its tasks run as assigned and from the same plan. Any other
+//! region restarts from the latest checkpoint, reusing those of its tasks that are paused at that checkpoint.
+//! Later checkpoints that the previous master had in flight are aborted, and their ids are not reused. Each
+//! split is held either by its reader or by the enumerator.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,10 @@
-//! Taking checkpoints: does what the [`CheckpointCoordinator`](crate::checkpoint::coordinator::CheckpointCoordinator) says.
+//! Takes checkpoints by executing the effects of the
+//! [`CheckpointCoordinator`](crate::checkpoint::coordinator::CheckpointCoordinator).
 //!
-//! Invariant: the tasks' state is durable before they answer; the enumerators' state, the manifest and the pointer are
-//! written by one thread, each durable before the next; tasks hear of a checkpoint only after its pointer is, and an old one
-//! is deleted only after that. The manifest is written only if every file that it refers to exists.
+//! Invariants: task state is durable before the tasks acknowledge. One thread writes the enumerators' state,
+//! the manifest and the pointer, each durable before the next. Only after the pointer is durable are the
+//! tasks notified and an old checkpoint deleted. The manifest is written only if every file that it refers to
+//! exists.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +34,7 @@ pub(in crate::job) enum Written {
     FilesLost(Error),
 }
 
-/// The enumerators' object of state.
+/// The writer name of the state object that holds the enumerators' state.
 const MASTER: &str = "master";
 
 /// How often in a row a checkpoint that refers to lost files is retried. Whatever deletes them may not have finished.

@@ -1,8 +1,10 @@
-//! What a job that was canceled, or has failed for good, leaves behind outside: nothing that others would wait for.
+//! Cleans up the external side effects (transactions, uploads, hidden files) of a job that was cancelled or
+//! has failed permanently, so that they block no other system.
 //!
-//! Invariant: what the last complete checkpoint holds is committed before anything is given up, and what a savepoint holds that was taken since
-//! stays for the job that begins with it. Only attempts of this master and those before it are touched, since another one may lead. Whatever
-//! hangs or is away holds up the job's end for [`PATIENCE`] at most.
+//! Invariants: the committables of the last completed checkpoint are committed before anything is aborted.
+//! Those of a later savepoint are left for the job that starts from it. Only attempts of this master and its
+//! predecessors are touched, since another master may be the leader by now. A stuck or unreachable system
+//! delays the end of the job by at most [`PATIENCE`].
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -16,13 +18,13 @@ use crate::notice::{self, Notices, committing};
 use crate::sink::{COMMITTABLES, Committable, Committer};
 use crate::state::StateSegment;
 
-/// How long sinks may take to end what they have begun.
+/// How long sinks may take to commit or abort their pending output.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Between two tries, where the reason may pass.
+/// Delay before a retry after a transient error.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// What one sink has to do.
+/// The cleanup work of one sink.
 struct Ending {
     committer: std::sync::Arc<dyn Committer>,
     lineage: String,
@@ -65,9 +67,9 @@ impl Master {
             Ok(endings) => endings,
             Err(error) => {
                 let what =
-                    "what the job has begun outside (transactions, uploads, hidden files) is left as it is";
+                    "the job's pending output (transactions, uploads, hidden files) was not cleaned up";
                 return notice::warn(format_args!(
-                    "{what}, since its last checkpoint cannot be read: {error}"
+                    "{what}, because its last checkpoint cannot be read: {error}"
                 ));
             }
         };
@@ -98,7 +100,7 @@ impl Master {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    let late = format!("it takes longer than {} s", PATIENCE.as_secs());
+                    let late = format!("the cleanup timed out after {} s", PATIENCE.as_secs());
                     return waiting.iter().for_each(|name| left_open(name, &late));
                 }
                 Err(RecvTimeoutError::Disconnected) => {
@@ -158,6 +160,7 @@ impl Master {
 
 fn left_open(sink: &str, why: &dyn std::fmt::Display) {
     notice::warn(format_args!(
-        "{sink}: what it had begun (transactions, uploads, hidden files) may be left open, and hold up readers until it times out: {why}"
+        "{sink}: its pending output (transactions, uploads, hidden files) may be left open, and \
+         block readers until it times out: {why}"
     ));
 }

@@ -1,9 +1,10 @@
-//! Starting regions: who runs them, their enumerators and sinks, the orders to their workers.
+//! Deploys pipelined regions: assigns their workers, restores their enumerators and sinks, and sends the
+//! deployment orders.
 //!
-//! Invariant: a region is started as a whole, from the latest checkpoint; its sinks have committed what that holds, and
-//! removed what came after it, before any of its tasks runs. Readers have their first splits from the start. Who
-//! runs what is durable before a task is started. Tasks that stand still on a worker that is to run none of the region's are stopped
-//! after that; those on others are their workers' to use or to stop.
+//! Invariants: a region starts as a whole, from the latest checkpoint. Before any of its tasks runs, its
+//! sinks have committed that checkpoint's output and removed any later output. Readers get their first splits
+//! with the deployment. The assignment is durable before a task starts. After that, paused tasks on workers
+//! that run none of the region's new tasks are stopped; the other workers reuse or stop their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -209,7 +210,7 @@ impl Master {
                 let (committer, lineage) = (committer.clone(), self.config.lineage.clone());
                 let recover = move || committer.recover(&lineage, before, &committables);
                 self.commit_outside(recover).map_err(|error| {
-                    fail(advised(&error, "the job is to go on from a checkpoint that holds these rows"))
+                    fail(advised(&error, "the job is restoring from a checkpoint that contains these rows"))
                 })?;
             }
         }
@@ -227,7 +228,7 @@ impl Master {
             match committing(|| committer.commit(&[committable])) {
                 Ok(()) => {}
                 Err(error) if self.config.allow_non_restored_state => {
-                    notice::warn(format_args!("what the savepoint holds back is dropped: {error}"));
+                    notice::warn(format_args!("dropping the savepoint's uncommitted output: {error}"));
                 }
                 Err(error) => {
                     return Err(advised(&error, "the savepoint was taken before these rows were committed"));
@@ -241,7 +242,7 @@ impl Master {
 /// The failure of a commit that comes before the tasks, and what to do about it. What passes is tried again.
 fn advised(error: &OperatorError, why: &str) -> OperatorError {
     let told = format!(
-        "{error}; {why}. To go on without them, start from it with --allow-non-restored-state \
+        "{error}; {why}. To continue without them, restore with --allow-non-restored-state \
          (execution.state-recovery.ignore-unclaimed-state)"
     );
     if error.is_recoverable() { OperatorError::recoverable(told) } else { OperatorError::fatal(told) }

@@ -1,8 +1,10 @@
-//! The end of a job, and of its master.
+//! Terminates a job and its master.
 //!
-//! Invariant: a job has finished when all its tasks have left, and all that its last checkpoint holds is committed. One that ends
-//! otherwise leaves nothing open outside ([`conclude`](super::conclude)). A master that somebody else replaces orders nothing more. Tasks that
-//! hang do not hold up the end for ever: their workers leave them behind ([`cancellation`](crate::executor::cancellation)).
+//! Invariants: a job is finished when all its tasks have exited and all output of its last checkpoint is
+//! committed. A job that ends in any other way leaves no external transactions open
+//! ([`conclude`](super::conclude)). A master that was replaced sends no more orders. Stuck tasks do not block
+//! termination indefinitely, because their workers abandon them
+//! ([`cancellation`](crate::executor::cancellation)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -17,7 +19,7 @@ use crate::job::JobStatus;
 use crate::notice;
 use crate::sink::COMMITTABLES;
 
-/// How long a worker may take to say that tasks were left behind, once their time is over.
+/// How long after the cancellation timeout a worker may take to report that it has abandoned tasks.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 impl Master {
@@ -137,7 +139,10 @@ impl Master {
         let names: BTreeSet<&str> =
             hanging.map(|((v, _), _)| self.graph.vertices[*v].name.as_str()).collect();
         let names: Vec<&str> = names.into_iter().collect();
-        notice::warn(format_args!("the job ends without tasks that do not stop: {}", names.join(", ")));
+        notice::warn(format_args!(
+            "the job is ending without waiting for tasks that did not stop: {}",
+            names.join(", ")
+        ));
     }
 
     /// Commits what the last checkpoint holds; again, as the restart strategy says, when that fails for a reason that may pass.
@@ -152,7 +157,7 @@ impl Master {
                 }
             };
             let Some(delay_ms) = delay else { return Err(error) };
-            tracing::warn!("{error}; it is committed again in {delay_ms} ms");
+            tracing::warn!("{error}; retrying the commit in {delay_ms} ms");
             self.set_status(JobStatus::Restarting);
             let pause = Duration::from_millis(delay_ms.max(0) as u64);
             let until = Instant::now() + pause;
@@ -190,7 +195,7 @@ impl Master {
     }
 }
 
-/// How the tasks have left.
+/// The outcome of waiting for a job's tasks to exit.
 enum Exits {
     /// All of them; some perhaps with their worker.
     All { lost: bool },

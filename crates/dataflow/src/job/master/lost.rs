@@ -1,7 +1,9 @@
-//! Rows that a complete checkpoint holds and that could not be committed: the checkpoint before it has them still, and stays.
+//! Handles rows of a completed checkpoint that could not be committed, by retaining the previous checkpoint,
+//! from which they can be reproduced.
 //!
-//! Invariants: the checkpoint before the latest is there until the latest is committed, where somebody outside may give up what is not committed
-//! in time. Of those that are kept for lost rows, only the first few are, and the pointer names them.
+//! Invariants: if an external system can expire uncommitted output, the previous checkpoint is retained until
+//! the latest one is committed. Only the first few checkpoints are retained for lost rows, and the pointer
+//! lists them.
 
 use super::Master;
 use crate::checkpoint::storage::Pointer;
@@ -10,7 +12,7 @@ use crate::graph::JobGraph;
 use crate::job::Begin;
 use crate::notice::{self, Notice};
 
-/// Checkpoints that are kept at most since rows were lost after them.
+/// Maximum number of checkpoints that are retained because rows were lost after them.
 const MAX_KEPT: usize = 3;
 
 /// How many complete checkpoints a job needs to have, however few its user wants.
@@ -59,7 +61,7 @@ impl Master {
         }
         let Some(before) = self.retained.iter().rev().nth(1).copied() else {
             return notice::warn(
-                "there is no earlier checkpoint from which the lost rows could be had again",
+                "there is no earlier checkpoint from which the lost rows could be recovered",
             );
         };
         if self.kept.contains(&before) || self.kept.len() >= MAX_KEPT {
@@ -68,8 +70,9 @@ impl Master {
         self.kept.push(before);
         let path = self.storage.path_of(before);
         notice::warn(format_args!(
-            "checkpoint {before} is kept, from which the lost rows can be had again: cancel this job, and begin one with \
-             --from-savepoint {path}. It writes all that came after that checkpoint once more"
+            "checkpoint {before} is retained so that the lost rows can be recovered: cancel this \
+             job, and start a new one with --from-savepoint {path}. It writes all output after that \
+             checkpoint again"
         ));
     }
 
@@ -78,7 +81,7 @@ impl Master {
         let (retained, kept) = (self.retained.clone(), self.kept.clone());
         let pointer = Pointer { v: crate::checkpoint::manifest::VERSION, retained, kept };
         if let Err(reason) = self.pointer.publish(&pointer) {
-            tracing::warn!("the checkpoints that are kept for lost rows may be deleted: {reason}");
+            tracing::warn!("the checkpoints retained to recover lost rows may be deleted: {reason}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! The job's master: one thread that has the job's tasks started, takes its checkpoints, restarts what fails, and ends it. It
-//! talks to the processes that run tasks through [`Workers`], and is a thin shell around the pure [`CheckpointCoordinator`]
-//! and [`Restarts`].
+//! The job master: one thread that deploys a job's tasks, takes its checkpoints, restarts failed regions, and
+//! terminates the job. It reaches the processes that run tasks through [`Workers`], and is a thin shell
+//! around the pure [`CheckpointCoordinator`] and [`Restarts`].
 //!
-//! Invariant: what a task says counts only while it is of the current attempt and its region is not restarting; a region
-//! starts only after all its earlier tasks have ended, or were on a worker that is lost, and while no checkpoint is being
-//! written.
+//! Invariants: a task's reports count only if they belong to the current attempt and its region is not
+//! restarting. A region starts only after all its earlier tasks have exited or were on a lost worker, and
+//! only while no checkpoint is being written.
 
 mod adopt;
 mod checkpoints;
@@ -47,12 +47,12 @@ use crate::state::SnapshotFn;
 use crate::task::TaskId;
 use crate::time::{Clock, Timestamp};
 
-/// Who is quiet says so within this time again.
+/// A reader whose split stays silent reports that again within this time. An older report has expired.
 const QUIET_MS: i64 = 45_000;
 
 const ENUMERATOR: (&str, &str) = ("$enumerator", "enumerator v1");
 
-/// What a master is told.
+/// An input of the job master's event loop.
 pub(super) enum MasterEvent {
     Report(WorkerId, Report),
     Blocked(WorkerId, BlockedTasks),
@@ -88,7 +88,7 @@ struct Restarting {
     starved: bool,
 }
 
-/// A checkpoint from its trigger until it is written or given up.
+/// A checkpoint between its trigger and its completion or abort.
 struct Flight {
     barrier: Barrier,
     started: Timestamp,
@@ -149,13 +149,13 @@ pub(super) struct Master {
     clock: Arc<dyn Clock>,
 }
 
-/// What writes a checkpoint, beside the master.
+/// A background job that writes a checkpoint.
 pub(super) type Chore = Box<dyn FnOnce() + Send>;
 
-/// Has a chore done on a thread of its own; in a simulation it is done when that says so.
+/// Runs a write job on its own thread. A simulation decides itself when the job runs.
 pub(super) type Spawn = Box<dyn FnMut(Chore) -> std::io::Result<Writing> + Send>;
 
-/// A chore under way; none of a thread's in a simulation.
+/// The handle of a running write job. In a simulation it has no thread.
 pub(super) struct Writing(Option<JoinHandle<()>>);
 
 impl Writing {
@@ -171,7 +171,7 @@ pub(super) fn on_thread(chore: Chore) -> std::io::Result<Writing> {
     std::thread::Builder::new().name("checkpoint".into()).spawn(chore).map(|thread| Writing(Some(thread)))
 }
 
-/// What a master has around it, real or not.
+/// The clock and the thread spawner of a master, real or simulated.
 pub(super) struct Surroundings {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) spawn: Spawn,
@@ -211,7 +211,7 @@ impl Master {
         let latest = begin.checkpoint();
         // Without it nothing more is deleted than what this master completes.
         let known = pointer.load().unwrap_or_else(|reason| {
-            tracing::warn!("it is not known which checkpoints are kept: {reason}");
+            tracing::warn!("cannot determine which checkpoints are retained: {reason}");
             None
         });
         let (retained, kept) = lost::known(begin, known);
@@ -350,8 +350,9 @@ impl Master {
         for (document, revision, known) in self.coordinator.snapshot().not_taken(newer) {
             tracing::warn!(
                 document,
-                "revision {revision} is not taken, since the job has revision {known} of another ZooKeeper or time; \
-                 write the document again until its revision is higher than {known}"
+                "ignoring revision {revision}, because the job already has revision {known} from \
+                 another ZooKeeper or an earlier state of it; write the document again until its \
+                 revision is higher than {known}"
             );
         }
     }
@@ -374,7 +375,7 @@ impl Master {
                 let known = self.tasks.get_mut(&subtask).filter(|known| known.attempt == task.attempt)?;
                 known.exited = true;
                 // A current task that ends as ordered was told so by a master before this one, who had it adopted just then.
-                let ordered = || OperatorError::recoverable("an earlier leader has told it to stop");
+                let ordered = || OperatorError::recoverable("the task was cancelled by a previous leader");
                 if current { self.on_failure(task, failure.unwrap_or_else(ordered)) } else { None }
             }
             Report::Snapshot { checkpoint, tasks, states } => self.on_snapshot(checkpoint, &tasks, states),

@@ -1,5 +1,5 @@
-//! What a master does outside of the job before tasks start and after they have ended: it may hang, as a database or a file system does that
-//! gives no answer. Whoever cancels the job meanwhile is heard.
+//! Runs the master's calls to external systems, before tasks start and after they exit. Such a call can hang
+//! on an unresponsive database or file system, so the master keeps handling cancellation while it waits.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::channel::lock;
 use crate::error::{OperatorError, OperatorResult};
 use crate::notice::{Notices, committing};
 
-/// How often it is looked whether somebody has cancelled the job.
+/// How often the master checks whether the job was cancelled.
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl Master {
@@ -33,16 +33,18 @@ impl Master {
             let _ = done.send(committing(work));
         };
         let thread = std::thread::Builder::new().name("commit".into()).spawn(run);
-        thread.map_err(|error| OperatorError::recoverable(format!("the system gives no thread: {error}")))?;
+        thread.map_err(|error| OperatorError::recoverable(format!("cannot start a thread: {error}")))?;
         loop {
             match ended.recv_timeout(PAUSE) {
                 Ok(result) => return result,
                 Err(RecvTimeoutError::Timeout) if !self.is_to_leave() => {}
                 Err(RecvTimeoutError::Timeout) => {
-                    return Err(OperatorError::recoverable("the job was cancelled before it was committed"));
+                    return Err(OperatorError::recoverable(
+                        "the job was cancelled before its output was committed",
+                    ));
                 }
                 Err(RecvTimeoutError::Disconnected) => {
-                    return Err(OperatorError::fatal("its committer has panicked"));
+                    return Err(OperatorError::fatal("the sink's committer panicked"));
                 }
             }
         }

@@ -1,6 +1,7 @@
-//! What users have asked for, until they are answered.
+//! Tracks users' checkpoint, savepoint and stop requests until they get a response.
 //!
-//! Invariant: who asks for the job's end is answered when it has ended, and all of the savepoint is committed.
+//! Invariant: a stop request gets its response after the job has ended and all output of the savepoint is
+//! committed.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::error::Error;
 use crate::job::JobStatus;
 use crate::job::trigger::{Reply, Trigger};
 
-/// Those who wait for an answer.
+/// The user requests that are waiting for a response.
 #[derive(Default)]
 pub(super) struct Asked {
     last: RequestId,

@@ -1,5 +1,5 @@
-//! A master without threads or a clock of its own: whoever holds it says when it takes its next event, when time passes, and when a
-//! checkpoint is written. For simulations of a cluster.
+//! A job master without threads or a clock of its own, for cluster simulations. The caller decides when it
+//! handles its next event, when time advances, and when a checkpoint is written.
 
 use std::sync::{Arc, Mutex, mpsc};
 
@@ -16,7 +16,7 @@ use crate::state::SnapshotFn;
 use crate::task::{SPLITS, encode_split};
 use crate::time::{Clock, Timestamp};
 
-/// State of a subtask that a simulation has in place of a task.
+/// The state of a subtask in a simulation that runs no real tasks.
 #[derive(Debug, Clone)]
 pub enum ModelState {
     /// What a reader has begun.
