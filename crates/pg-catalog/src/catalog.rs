@@ -1,6 +1,7 @@
-//! The objects that exist at one moment, their OIDs, and the rows that are stored of them.
+//! A snapshot of the catalog: its objects, their OIDs, and the rows that describe them.
 //!
-//! An OID is a hash of the object's name, so it stays while other objects come and go, unless two hashes collide.
+//! An OID is a hash of the object's name, so it is stable when other objects are created or dropped, unless
+//! two hashes collide.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -75,7 +76,7 @@ impl Class {
     }
 }
 
-/// All schemas and relations. Its rows are made when they are first read.
+/// All schemas and relations. The rows of the system tables are built on first access.
 #[derive(Debug)]
 pub struct Catalog {
     pub(crate) schemas: BTreeMap<String, u32>,

@@ -1,10 +1,10 @@
-//! Answers what PostgreSQL's clients ask of `pg_catalog` and `information_schema`.
+//! Executes the queries that PostgreSQL clients send to `pg_catalog` and `information_schema`.
 //!
-//! It is a small interpreter of PostgreSQL's `SELECT` over rows in memory. [`prepare`] binds a query to a typed
-//! tree, which [`Prepared::run`] evaluates row by row. What cannot be computed exactly as PostgreSQL does is refused.
-//! Strings compare as in the collation `C`.
+//! This is a small interpreter for PostgreSQL's `SELECT` over in-memory rows. [`prepare`] binds a query to a
+//! typed tree, which [`Prepared::run`] evaluates row by row. Anything that cannot be computed exactly as in
+//! PostgreSQL is rejected. Strings compare as in the `C` collation.
 //!
-//! Nesting is bounded, but the deepest query that is allowed needs a stack of 32 MiB in a build without optimisation.
+//! Nesting depth is limited, but the deepest allowed query needs a 32 MiB stack in an unoptimized build.
 
 mod bind;
 mod catalog;
@@ -46,10 +46,10 @@ fn error(code: &'static str, message: impl Into<String>) -> Error {
 }
 
 fn unsupported(what: impl std::fmt::Display) -> Error {
-    error("0A000", format!("{what} is not supported in a query of the catalog"))
+    error("0A000", format!("{what} is not supported in a system catalog query"))
 }
 
-/// What a query may learn of the connection that it runs in.
+/// The session information that a query can access.
 pub trait Session {
     /// Who has logged in.
     fn user(&self) -> &str;

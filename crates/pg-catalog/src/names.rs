@@ -1,4 +1,4 @@
-//! Names as PostgreSQL folds, quotes and makes them.
+//! PostgreSQL's rules for case-folding, quoting and generating identifiers.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -7,7 +7,7 @@ use sqlparser::ast::{AccessExpr, Expr, Ident, ObjectName, SelectItem, SetExpr, T
 
 use crate::{Result, Type, error};
 
-/// The key words that need quotes to be a name in some place.
+/// Keywords that must be quoted to be used as an identifier in at least one context.
 pub(crate) static KEYWORDS: LazyLock<BTreeSet<&str>> = LazyLock::new(|| WORDS.split(' ').collect());
 
 const WORDS: &str = "\

@@ -1,4 +1,4 @@
-//! From a query's text to its syntax tree, and whose tables that tree names.
+//! Parses a query, and determines whether it references system tables or user tables.
 
 use std::ops::ControlFlow;
 
@@ -69,7 +69,7 @@ fn mend(mut tokens: &[Token]) -> Vec<Token> {
     }
 }
 
-/// Which tables a query names, apart from its own `WITH` names and table functions.
+/// The kind of tables that a query references, ignoring its own common table expressions and table functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reads {
     /// None.

@@ -1,7 +1,8 @@
-//! A query with its names resolved and its types known.
+//! The query plan, with names resolved and types derived.
 //!
-//! Whatever gives rows has an id that is unique in the statement, and at run time a register with its current row. A
-//! column reads a register, so a correlated subquery needs nothing more. A register with no values is all NULL.
+//! Each row source has an id that is unique within the statement and, at run time, a register that holds its
+//! current row. A column reference reads a register, so correlated subqueries need no further mechanism. An
+//! empty register reads as all NULL.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -118,7 +119,7 @@ pub(crate) enum Body {
     },
 }
 
-/// Its parts, in the order in which they are applied.
+/// The clauses of a `SELECT`, in evaluation order.
 #[derive(Debug, Default)]
 pub(crate) struct Select {
     /// Conditions that read none of its tables.
@@ -136,7 +137,8 @@ pub(crate) struct Select {
     pub(crate) limit: Option<Expr>,
 }
 
-/// Calls that are computed before the outputs. Each of the three lists fills a register, from `id` on.
+/// Aggregate, window and set-returning calls, which are evaluated before the output expressions. Each of the
+/// three lists fills one register, starting at `id`.
 #[derive(Debug, Default)]
 pub(crate) struct Computed {
     pub(crate) id: usize,
@@ -172,7 +174,7 @@ pub(crate) enum Source {
     Elements(Expr),
 }
 
-/// One table of a nested loop.
+/// One table of a nested-loop join.
 #[derive(Debug)]
 pub(crate) struct Step {
     pub(crate) id: usize,

@@ -1,15 +1,15 @@
-//! The tables of `pg_catalog` and `information_schema`.
+//! Defines the tables of `pg_catalog` and `information_schema`.
 //!
-//! Each is a list of expressions over the rows of one [`Store`], so that what is the same in all rows takes no memory.
-//! A column is written `name type`, or `name type=expression`. Without an expression it is the stored column of that
-//! name, or else NULL.
+//! Each table is a list of expressions over the rows of one [`Store`], so constant columns take no memory. A
+//! column is declared as `name type` or `name type=expression`. Without an expression, its value is the
+//! stored column of that name, or NULL if there is none.
 
 use std::sync::{Arc, LazyLock};
 
 use crate::plan::Expr;
 use crate::{Column, Relation, Result, bind};
 
-/// A set of rows that the catalog keeps.
+/// A set of stored rows that backs one or more system tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Store {
     Empty,
@@ -60,7 +60,7 @@ impl Store {
     }
 }
 
-/// A table whose columns are bound. They read the source 0.
+/// A system table whose column expressions are bound to source 0.
 pub(crate) struct Table {
     pub(crate) oid: u32,
     pub(crate) store: Store,
@@ -103,7 +103,8 @@ pub(crate) fn all() -> &'static [Table] {
     &ALL
 }
 
-/// The name, the OID, the rows and the columns. The OIDs below 10,000 are PostgreSQL's; the one role has the OID 10.
+/// Name, OID, backing rows and columns of each system table. OIDs below 10,000 match PostgreSQL's; the only
+/// role has OID 10.
 #[rustfmt::skip]
 const DEFINITIONS: &[(&str, u32, Store, &str)] = &[
     ("pg_namespace", 2615, Store::Schemas, "oid oid; nspname name; nspowner oid=10; nspacl text[]"),

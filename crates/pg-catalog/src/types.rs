@@ -1,10 +1,10 @@
-//! PostgreSQL's types: their OIDs, their names, and which of them turn into which without a cast.
+//! PostgreSQL's data types: OIDs, names, and implicit casts.
 
 /// A type, by its OID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Type(pub u32);
 
-/// What `pg_type` says of a type that is no array.
+/// The `pg_type` entry of a non-array type.
 pub(crate) struct Base {
     pub(crate) data_type: Type,
     /// The OID of its array, or 0.

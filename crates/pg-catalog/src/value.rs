@@ -1,4 +1,5 @@
-//! Values, their order, and their forms in text and binary. A value does not know its type: its expression does.
+//! Runtime values: their ordering, and their text and binary formats. Values are untyped; the expression
+//! carries the type.
 
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
@@ -298,7 +299,7 @@ pub fn parse_array(text: &str) -> Result<Vec<Option<String>>, Error> {
                 }
                 Some(c) if !is_open && c.is_ascii_whitespace() => item.push(c),
                 Some('{') if !is_quoted => {
-                    return Err(error("0A000", "arrays of several dimensions are not supported"));
+                    return Err(error("0A000", "multidimensional arrays are not supported"));
                 }
                 Some(c) if is_open || !(is_quoted || "}\"".contains(c)) => {
                     is_escaped |= c == '\\';

@@ -1,4 +1,4 @@
-//! The statements of PostgreSQL that are about the session itself. Pure.
+//! Parses PostgreSQL's session commands (transactions, settings, cursors). Performs no I/O.
 
 use crate::error::{Error, Result, syntax, unsupported};
 use crate::lexer::{Cursor, Kind};
@@ -40,7 +40,7 @@ pub(crate) enum Command {
     Nothing(&'static str),
 }
 
-/// PostgreSQL's statements that have no counterpart, by their first words.
+/// Leading keywords of the PostgreSQL statements that are not supported.
 const REFUSED: &[&str] = &[
     "CHECKPOINT",
     "CLUSTER",

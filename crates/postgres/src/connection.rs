@@ -1,6 +1,6 @@
-//! The messages of a client who has logged in: the simple protocol, and the extended one.
+//! Handles the messages of an authenticated client, in the simple and the extended query protocol.
 //!
-//! Invariant: after an error in the extended protocol all is ignored up to the next `Sync`.
+//! Invariant: after an error in the extended protocol, all messages are discarded until the next `Sync`.
 
 use std::io;
 
@@ -19,7 +19,7 @@ use crate::settings::Settings;
 use crate::values::text_of;
 use crate::wire::{Received, Wire};
 
-/// Of a message: a statement, or its parameters.
+/// Maximum size of a message, such as a statement or its parameters.
 const MAX_MESSAGE_BYTES: usize = 2 << 20;
 
 pub(crate) struct Connection {

@@ -1,4 +1,4 @@
-//! What the server asks of the cluster that it stands in front of.
+//! The interfaces through which the PostgreSQL server accesses the cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::scram::Verifier;
 use crate::tables::Tables;
 
-/// How somebody gets in.
+/// How a client is authenticated.
 #[derive(Debug)]
 pub enum Login {
     /// Without more ado, as the user of this name.
@@ -22,7 +22,7 @@ pub enum Login {
     Password(Verifier),
 }
 
-/// For all clients.
+/// The cluster's services that all connections share: TLS settings, authentication, and opening sessions.
 pub trait Cluster: Send + Sync {
     /// What the next client has to connect with; `None`: there is no TLS.
     fn tls(&self) -> Option<Arc<ServerConfig>>;
@@ -40,10 +40,10 @@ pub trait Cluster: Send + Sync {
     fn open(&self, user: &str, from: SocketAddr) -> Result<Box<dyn Engine>, Error>;
 }
 
-/// A text for each column, or NULL.
+/// A result row: the text of each column, or NULL.
 type Row = Vec<Option<String>>;
 
-/// What has come of a statement of Flink SQL.
+/// The result of a Flink SQL statement.
 #[derive(Debug, Default)]
 pub struct Done {
     /// The names of its columns and its rows, if it shows something.
@@ -52,7 +52,7 @@ pub struct Done {
     pub notes: Vec<String>,
 }
 
-/// One client's session. Each call looks at what he may do now.
+/// One client's SQL session. Each call checks the user's current permissions.
 #[allow(clippy::missing_errors_doc, reason = "each gives what the client is to be told")]
 pub trait Engine: Send {
     /// The tables as they are: the same value for as long as they stay so.

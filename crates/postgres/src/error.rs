@@ -1,4 +1,4 @@
-//! Errors as PostgreSQL words them: programs go by the SQLSTATE.
+//! Maps errors to PostgreSQL's wording and to the SQLSTATE codes that client programs depend on.
 
 pub use streamkeeper_pg_catalog::Error;
 use streamkeeper_sql::error::SqlError;
@@ -23,7 +23,7 @@ pub(crate) fn syntax(near: Option<&str>) -> Error {
     )
 }
 
-/// What the engine's messages say, and the SQLSTATE of that; the first that fits counts.
+/// Fragments of the engine's error messages, with their SQLSTATE codes. The first match wins.
 const CODES: &[(&str, &str)] = &[
     (streamkeeper_sql::session::DENIED, "42501"),
     ("cannot be read: it has been dropped", "42P01"),
@@ -31,9 +31,9 @@ const CODES: &[(&str, &str)] = &[
     ("` cannot be read: ", "55000"),
     ("division by zero", "22012"),
     ("; use TRY_CAST", "22P02"),
-    ("memory is nearly gone", "53200"),
+    ("out of memory", "53200"),
     (", which exceeds the limit of ", "54000"),
-    ("the system gives no thread", "53000"),
+    ("cannot start a thread", "53000"),
     ("is not being grouped", "42803"),
     ("is ambiguous", "42702"),
     ("No match found for function", "42883"),

@@ -1,4 +1,5 @@
-//! A client's text as tokens and statements, without a tree: enough for commands and lookups, and to know how large a query is. Pure.
+//! Splits a client's SQL text into tokens and statements without building a syntax tree. That is enough to
+//! recognize commands and key lookups, and to measure the size of a query. Performs no I/O.
 
 use std::borrow::Cow;
 
@@ -145,7 +146,7 @@ pub(crate) fn statements(text: &str) -> Vec<&str> {
     all
 }
 
-/// Goes through tokens.
+/// A cursor over tokens.
 #[derive(Clone)]
 pub(crate) struct Cursor<'t, 'a>(pub(crate) &'t [Token<'a>]);
 

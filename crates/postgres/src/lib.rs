@@ -1,14 +1,20 @@
-//! PostgreSQL's protocol in front of Streamkeeper's SQL: a [`Server`] with a thread for each client, and a [`Cluster`] behind it.
+//! A PostgreSQL wire protocol frontend for Streamkeeper SQL: a [`Server`] with one thread per client, backed
+//! by a [`Cluster`].
 //!
-//! A query is a lookup by key, which asks one subtask of a materialized table; one of the catalog, which `streamkeeper-pg-catalog` answers; or a job in
-//! this process, after it was translated to Flink SQL. All other statements are Flink's. Each line uses only lines below it:
+//! A query runs in one of three ways. A key lookup is sent to one subtask of a materialized table. A system
+//! catalog query is executed by `streamkeeper-pg-catalog`. Any other query is translated to Flink SQL and
+//! runs as a job in this process. All other statements are treated as Flink SQL. Each layer depends only on
+//! those below it:
 //!
-//! - `server`: the port, and how many come in; `login`: TLS and passwords, with `scram` (pure)
-//! - `connection`: the simple and the extended protocol
-//! - `session`: transactions, settings, cursors: what statements do; `statement`: what one is, once it is prepared
-//! - `lookup`: queries by key; `query`: those that are jobs, with `places` for them; `translate`: PostgreSQL's SELECT as Flink's (pure)
-//! - `rows`: a result on its way; `tables`: the catalog as PostgreSQL shows it; `engine`: what is asked of a cluster
-//! - `wire`: frames; `command`, `lexer`, `settings`, `values`, `error`: pure
+//! - `server`: the listener and the connection limit; `login`: TLS and password authentication, using `scram`
+//!   (no I/O)
+//! - `connection`: the simple and the extended query protocol
+//! - `session`: statement execution, transactions, settings and cursors; `statement`: prepared statements
+//! - `lookup`: key lookups; `query`: queries that run as jobs, limited by `places`; `translate`: translation
+//!   of PostgreSQL's SELECT to Flink SQL (no I/O)
+//! - `rows`: sending results; `tables`: the catalog as PostgreSQL clients see it; `engine`: the interfaces to
+//!   the cluster
+//! - `wire`: message framing; `command`, `lexer`, `settings`, `values`, `error`: no I/O
 
 mod command;
 mod connection;

@@ -1,6 +1,7 @@
-//! From a connection to a client whom the server knows: TLS, the first message, and the password.
+//! Connection startup: TLS negotiation, the startup message, and password authentication.
 //!
-//! Invariants: where there is TLS, nothing but a request to cancel is taken without it. No byte that came before TLS counts within it.
+//! Invariants: if TLS is configured, only cancel requests are accepted without it. Bytes received before the
+//! TLS handshake are never treated as part of the encrypted stream.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -20,18 +21,18 @@ use crate::error::{Result, error};
 use crate::scram::{MECHANISM, Verifier};
 use crate::wire::{Received, Socket, Stream, Wire, malformed};
 
-/// Of each message before a client is known, as in PostgreSQL.
+/// Maximum message size before authentication, as in PostgreSQL.
 const MAX_BYTES: usize = 10_000;
 
-/// What stands in the place of the protocol's version.
+/// Request code that a cancel request sends instead of a protocol version.
 const CANCEL: u32 = 80_877_102;
 const TLS: u32 = 80_877_103;
 const KERBEROS: u32 = 80_877_104;
 
-/// Before somebody hears that his password is wrong.
+/// Delay before a failed password authentication is reported.
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// What somebody has come for.
+/// The purpose of a new connection: a cancel request or a session.
 pub(crate) enum Arrival {
     /// To cancel the statement of the connection with this id and secret.
     Cancel([u8; 8]),
@@ -47,7 +48,9 @@ pub(crate) struct Client {
 
 pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system gives no random bytes"))?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| io::Error::other("cannot get random bytes from the operating system"))?;
     Ok(bytes)
 }
 
@@ -90,7 +93,7 @@ pub(crate) fn greet(socket: Socket, cluster: &dyn Cluster) -> io::Result<Arrival
         )),
         (Some(None), _) => Err(error("28000", "no PostgreSQL user name specified in startup packet")),
         (_, Stream::Plain(_)) if tls.is_some() => {
-            Err(error("28000", "this server takes only connections with TLS: use sslmode=verify-full"))
+            Err(error("28000", "this server accepts only TLS connections: use sslmode=verify-full"))
         }
         (Some(Some(user)), Stream::Plain(_)) => Ok(cluster.login(user, None)),
         (Some(Some(user)), Stream::Tls(tls)) => {

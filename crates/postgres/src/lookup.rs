@@ -1,6 +1,8 @@
-//! `SELECT columns FROM table WHERE key = value`: it asks one subtask, without a parser, a plan or a job.
+//! Fast path for point lookups, `SELECT columns FROM table WHERE key = value`: queries one subtask directly,
+//! without the parser, a plan or a job.
 //!
-//! Invariant: what is not certainly such a query is none, and the engine gives the same rows for it.
+//! Invariant: the fast path is taken only if the query certainly has this form. Any other query goes to the
+//! engine, which returns the same rows.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use crate::query::Interrupt;
 use crate::tables::{Table, Tables};
 use crate::values::{integer, type_named, type_of};
 
-/// Words that are no columns or aliases, whatever a table has.
+/// Keywords that are never treated as column names or aliases, even if a table has such a column.
 const RESERVED: &[&str] = &[
     "all",
     "current_date",

@@ -1,4 +1,4 @@
-//! How many queries run at once. Others wait, in the order in which they came.
+//! Limits the number of concurrent queries. Further queries wait in a FIFO queue.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use crate::error::{Result, error};
 use crate::lock;
 
-/// For a place, and between two looks at whether the client still waits.
+/// How long a query may wait for a permit, and how often the server checks meanwhile whether the client is
+/// still waiting.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_millis(200));
 
 #[derive(Default)]
@@ -21,7 +22,7 @@ pub(crate) struct Places {
     queue: Mutex<Queue>,
 }
 
-/// It is free again when this is dropped.
+/// Permission to run one query, released on drop.
 pub(crate) struct Place(Arc<Places>);
 
 impl Places {
@@ -50,7 +51,8 @@ impl Places {
                 break Err(error(
                     "53400",
                     format!(
-                        "too many queries: sql.postgres.max-queries is {most}, and this one has waited {seconds} s for its turn"
+                        "too many queries: sql.postgres.max-queries is {most}, and this query timed \
+                         out after {seconds} s in the queue"
                     ),
                 ));
             }

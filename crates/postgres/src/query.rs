@@ -1,6 +1,7 @@
-//! A query as a job of this process, which runs as fast as its client takes the rows.
+//! Runs a query as a job in this process, with backpressure from the client.
 //!
-//! Invariant: its rows end without an error only when the job has finished, or has given all that a LIMIT asks for.
+//! Invariant: the result ends without an error only if the job has finished, or has produced all the rows
+//! that a LIMIT requests.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -25,13 +26,13 @@ use crate::error::{Result, error, of_message, of_sql};
 use crate::lock;
 use crate::places::Places;
 
-/// How long a client may take no rows: while others wait for a place, and at all.
+/// How long a client may stop reading rows: while other queries are queued, and otherwise.
 const STALLED: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
-/// Between two looks at whether somebody still waits.
+/// Interval between checks whether the other side is still waiting.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// By what a statement ends early.
+/// Ends a statement early on a cancel request, a statement timeout or a disconnect.
 pub(crate) struct Interrupt {
     pub(crate) socket: Arc<TcpStream>,
     is_cancelled: AtomicBool,
@@ -105,7 +106,7 @@ pub(crate) fn describe(
     })
 }
 
-/// Between the job and the connection: one batch.
+/// The batch, or the final status, that the job hands to the connection.
 #[derive(Default)]
 struct Passing {
     batch: Option<RecordBatch>,
@@ -138,10 +139,10 @@ impl RowConsumer for Passage {
                 let why = if waited > STALLED.1 {
                     ""
                 } else {
-                    ", and others wait for its place (sql.postgres.max-queries)"
+                    ", and other queries are queued (sql.postgres.max-queries)"
                 };
                 let message = format!(
-                    "canceling statement: its client has taken no rows for {} s{why}",
+                    "canceling statement: the client has not read any rows for {} s{why}",
                     waited.as_secs()
                 );
                 *passing = Passing { batch: None, end: Some(Err(error("57014", &message))) };
@@ -157,7 +158,7 @@ impl RowConsumer for Passage {
     }
 }
 
-/// A query that runs. Dropping it ends it.
+/// A running query. Dropping it cancels the query.
 pub(crate) struct Running {
     passage: Arc<Passage>,
     /// Rows that are still wanted of a job that does not end by itself.
@@ -191,7 +192,8 @@ pub(crate) fn start(
     let Some((rows, job)) =
         job.and_then(|mut job| Some((job.query.take().filter(|rows| rows.bounded && !rows.changelog)?, job)))
     else {
-        let message = "a query of a stream that does not end has no final rows: keep its result with CREATE MATERIALIZED TABLE, or look at some rows with LIMIT";
+        let message = "a query over an unbounded stream has no final result: maintain its result with CREATE \
+         MATERIALIZED TABLE, or sample some rows with LIMIT";
         return Err(error("0A000", message));
     };
     let job = engine.start(*job)?;
@@ -211,7 +213,7 @@ pub(crate) fn start(
     std::thread::Builder::new()
         .name("postgres-query".into())
         .spawn(wait)
-        .map_err(|reason| error("53000", format!("the system gives no thread: {reason}")))?;
+        .map_err(|reason| error("53000", format!("cannot start a thread: {reason}")))?;
     Ok((rows.columns, running))
 }
 

@@ -1,4 +1,4 @@
-//! A result on its way to a client, who may take it in parts.
+//! Sends a query result to the client, which may fetch it in parts.
 
 use std::sync::Arc;
 
@@ -34,7 +34,8 @@ impl Column {
     }
 }
 
-/// In which form the values of each column come: none says text, and one is for all.
+/// The format codes (text or binary) of the result columns. An empty list means text; a single code applies
+/// to all columns.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Formats(pub(crate) Vec<i16>);
 
@@ -44,7 +45,7 @@ impl Formats {
     }
 }
 
-/// Why something is not done.
+/// A statement error or a connection error.
 pub(crate) enum Failure {
     /// The client is told, and goes on.
     Statement(Error),
@@ -77,7 +78,7 @@ pub(crate) enum Rows {
     },
 }
 
-/// How rows are sent.
+/// The destination and the encoding settings for result rows.
 pub(crate) struct Sending<'a> {
     /// `None`: they are skipped.
     pub(crate) wire: Option<&'a mut Wire>,

@@ -1,4 +1,4 @@
-//! The server's side of SCRAM-SHA-256 (RFC 5802 and 7677), without channel binding. Pure.
+//! Server side of SCRAM-SHA-256 (RFC 5802 and 7677), without channel binding. Performs no I/O.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -7,7 +7,7 @@ use ring::hmac;
 
 pub(crate) const MECHANISM: &str = "SCRAM-SHA-256";
 
-/// What a password is checked by.
+/// The stored SCRAM credentials against which a password is verified.
 pub struct Verifier {
     /// Of PBKDF2.
     pub rounds: u32,
@@ -23,7 +23,7 @@ impl std::fmt::Debug for Verifier {
     }
 }
 
-/// A login after the client's first message.
+/// The state of a SCRAM exchange after the client's first message.
 pub(crate) struct Exchange {
     /// What the server answers.
     pub(crate) challenge: String,

@@ -1,6 +1,7 @@
-//! The port: a thread for each client, and a limit of how many there are.
+//! The TCP listener: runs one thread per client, and enforces the connection limit.
 //!
-//! Invariant: those who have not logged in take no place of those who have. When they are too many, the one who has waited longest goes.
+//! Invariant: unauthenticated connections do not count against the limit for authenticated ones. When there
+//! are too many of them, the oldest is closed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,16 +20,16 @@ use crate::query::Interrupt;
 use crate::session::Session;
 use crate::wire::Socket;
 
-/// For a client to log in, and to take something of what is sent to him.
+/// The authentication timeout, and the timeout for a write to the client to make progress.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(600));
 
-/// As many may be logging in as there may be clients, and at least so many.
+/// Lower bound on the limit for unauthenticated connections, which otherwise equals the connection limit.
 const LEAST_ARRIVING: usize = 128;
 
-/// Trees are made on other threads.
+/// Stack size of a connection thread. Syntax trees are built on other threads.
 const STACK_BYTES: usize = 512 << 10;
 
-/// How much there is at once.
+/// Limits on concurrent connections and queries.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// `sql.postgres.max-connections`.
@@ -48,7 +49,7 @@ struct Shared {
     has_ended: AtomicBool,
 }
 
-/// A port that is served. Dropping it closes its connections.
+/// A running server. Dropping it closes its connections.
 pub struct Server {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -95,7 +96,7 @@ fn close(socket: &TcpStream) {
     let _ = socket.shutdown(Shutdown::Both);
 }
 
-/// A client's place among the others, however his thread ends.
+/// Registers an authenticated client until dropped, however its thread ends.
 struct Admitted<'a>(&'a Shared, [u8; 8]);
 
 impl Drop for Admitted<'_> {
@@ -111,7 +112,7 @@ impl Shared {
                 return;
             }
             if let Err(error) = stream.and_then(|stream| self.welcome(number, Arc::new(stream))) {
-                tracing::warn!(%error, "a client of PostgreSQL's protocol is not taken");
+                tracing::warn!(%error, "cannot accept a PostgreSQL client connection");
                 lock(&self.arriving).remove(&number);
                 std::thread::sleep(Duration::from_millis(100));
             }
@@ -128,7 +129,7 @@ impl Shared {
         let shared = self.clone();
         let serve = move || {
             if let Err(error) = shared.serve(number, stream) {
-                tracing::debug!(%error, "a client of PostgreSQL's protocol has gone");
+                tracing::debug!(%error, "PostgreSQL client disconnected");
             }
             lock(&shared.arriving).remove(&number);
         };

@@ -1,4 +1,5 @@
-//! A session's settings as PostgreSQL has them. Most change nothing here: clients set and read them. Pure.
+//! PostgreSQL's session settings (run-time parameters). Most have no effect, and exist so that clients can
+//! set and read them. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use crate::error::{Result, error};
 pub(crate) const TIME_ZONE: &str = "timezone";
 pub(crate) const SEARCH_PATH: &str = "search_path";
 
-/// Of those that a client makes up, with a dot in their names: how many, and the bytes of any name and value.
+/// Maximum number of custom settings (those with a dot in their name), and maximum bytes of any name and
+/// value.
 const MOST: (usize, usize) = (100, 1024);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -22,7 +24,7 @@ enum Takes {
 
 use Takes::{Anything, Itself};
 
-/// Name, first value, what it takes, and whether clients are told when it changes.
+/// Name, default value, allowed values, and whether changes are reported to the client.
 const KNOWN: &[(&str, &str, Takes, bool)] = &[
     ("application_name", "", Anything, true),
     ("bytea_output", "hex", Itself, false),
@@ -61,7 +63,7 @@ fn known(name: &str) -> Option<&'static (&'static str, &'static str, Takes, bool
     KNOWN.iter().find(|known| known.0.eq_ignore_ascii_case(name))
 }
 
-/// Those that were set, by their names in lower case.
+/// The settings that the session has changed, by lower-case name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Settings(BTreeMap<String, String>);
 
@@ -107,7 +109,10 @@ impl Settings {
             {
                 return Err(error(
                     "54000",
-                    format!("a session has at most {} settings of {} bytes", MOST.0, MOST.1),
+                    format!(
+                        "a session can have at most {} settings, each of at most {} bytes",
+                        MOST.0, MOST.1
+                    ),
                 ));
             }
             (_, None) if !name.contains('.') => {

@@ -1,4 +1,4 @@
-//! What a client's text is, and what it will take and give.
+//! Prepares a statement: classifies its text, and derives its parameter types and result columns.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -19,10 +19,11 @@ use crate::settings::Settings;
 use crate::tables::{Table, Tables};
 use crate::translate::{Context, Template, quoted};
 
-/// Of a statement; and of those the words and signs but commas, each of which may make its tree deeper.
+/// Maximum number of tokens in a statement, and of the words and operators among them (excluding commas),
+/// each of which can deepen the syntax tree.
 const MAX_TOKENS: (usize, usize) = (200_000, 10_000);
 
-/// As in PostgreSQL.
+/// Maximum number of result columns, as in PostgreSQL.
 const MAX_COLUMNS: usize = 1664;
 
 #[derive(Debug)]
@@ -51,7 +52,7 @@ pub(crate) struct Statement {
     pub(crate) valid: (Weak<Tables>, u64),
 }
 
-/// What statements are prepared with.
+/// The session context in which statements are prepared.
 pub(crate) struct Preparer<'a> {
     pub(crate) engine: &'a mut dyn Engine,
     pub(crate) tables: Arc<Tables>,
@@ -76,7 +77,8 @@ pub(crate) fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
         return Err(error(
             "54001",
             format!(
-                "the statement is too large: it has more than {} words and signs, or {} with values",
+                "the statement is too large: it has more than {} keywords, identifiers and \
+                 operators, or {} tokens including values",
                 MAX_TOKENS.1, MAX_TOKENS.0
             ),
         ));

@@ -1,4 +1,5 @@
-//! The cluster's tables as PostgreSQL's clients see them: a database is a schema, and `default_database` is `public`.
+//! Presents the cluster's tables to PostgreSQL clients: each database is a schema, and `default_database` is
+//! `public`.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ pub(crate) struct Table {
     pub(crate) shape: Option<Shape>,
 }
 
-/// All tables and views at a moment. Connections share it.
+/// A snapshot of all tables and views, shared between connections.
 #[derive(Debug)]
 pub struct Tables {
     pub(crate) catalog: Catalog,

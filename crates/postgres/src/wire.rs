@@ -1,6 +1,6 @@
-//! A client's connection as messages, which the crate `pgwire` reads and writes.
+//! Message framing on a client connection. The `pgwire` crate encodes and decodes the messages.
 //!
-//! Invariant: nothing is kept of a frame that is larger than its limit.
+//! Invariant: a frame that exceeds its size limit is never buffered.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -14,13 +14,13 @@ use rustls::{ServerConnection, StreamOwned};
 
 use crate::error::Error;
 
-/// What waits is sent when there is so much.
+/// The output buffer is flushed when it reaches this size.
 const SEND_BYTES: usize = 32 << 10;
 
-/// A frame of up to so many times its limit is skipped, and the session goes on.
+/// A frame of up to this multiple of its size limit is skipped, and the session continues.
 const MAX_SKIPPED: usize = 32;
 
-/// A socket that may have to be done with by some time, however slowly the client sends.
+/// A socket with an optional overall deadline, which applies however slowly the client sends.
 pub(crate) struct Socket {
     pub(crate) stream: Arc<TcpStream>,
     pub(crate) deadline: Option<Instant>,
@@ -73,7 +73,7 @@ pub(crate) fn malformed(what: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_string())
 }
 
-/// What a client has sent.
+/// A message from the client, or the error for a rejected one.
 pub(crate) enum Received {
     Message(PgWireFrontendMessage),
     /// A message of this type that cannot be taken.
@@ -115,7 +115,7 @@ impl Wire {
             .ok_or_else(|| malformed("invalid message length"))?;
         if length > limit {
             io::copy(&mut self.stream.by_ref().take(length as u64), &mut io::sink())?;
-            let message = format!("a message has {length} bytes, and the limit is {limit}");
+            let message = format!("message size of {length} bytes exceeds the limit of {limit}");
             return Ok(Received::Refused(kind, Error { code: "54000", message }));
         }
         let mut frame = BytesMut::zeroed(5 + length);

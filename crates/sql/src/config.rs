@@ -1,4 +1,4 @@
-//! The configuration keys of SQL, beside those of every job.
+//! Declares the SQL configuration options, which extend those common to all jobs.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,28 +27,31 @@ const JARS: &str = "pipeline.jars";
 const JOB_PARAMETERS: &str = "pipeline.global-job-parameters";
 const PREDICT_CONCURRENCY: &str = "table.exec.async-ml-predict.max-concurrent-operations";
 const PREDICT_TIMEOUT: &str = "table.exec.async-ml-predict.timeout";
-/// Rows that are held of a query that takes rows back.
+/// Maximum number of rows that are buffered for the result of an updating query.
 pub const MAX_RESULT_ROWS: &str = "sql-client.execution.max-table-result.rows";
 
-/// The settings of SQL.
+/// The SQL configuration options.
 pub const SETTINGS: &[Setting] = &[
     setting(
         "table.local-time-zone",
         Kind::Checked(check_time_zone),
         "UTC",
-        "zone of `TIMESTAMP_LTZ`: a [name or an offset](sql.md#time-zones), such as `Europe/Berlin` or `GMT+08:00`",
+        "session time zone for `TIMESTAMP_LTZ`: a [name or an offset](sql.md#time-zones), such as \
+         `Europe/Berlin` or `GMT+08:00`",
     ),
     setting(
         "pipeline.auto-watermark-interval",
         Kind::Duration,
         "200 ms",
-        "the watermark follows a row that moves it on by more than this; in unbounded tables, every row that moves it",
+        "a watermark is emitted after a row that advances it by more than this; for unbounded \
+         tables, after every row that advances it",
     ),
     setting(
         "table.exec.source.idle-timeout",
         Kind::Duration,
         "0 ms",
-        "a source that is silent for this long no longer holds back the watermark, unless it is known to have more rows; 0: never",
+        "a source that is idle for this long no longer holds back the watermark, unless it is known \
+         to have more rows; 0: never",
     ),
     setting(
         "table.exec.resource.default-parallelism",
@@ -60,7 +63,8 @@ pub const SETTINGS: &[Setting] = &[
         "table.dml-sync",
         Kind::Boolean,
         "",
-        "`false`: an INSERT in the shell [runs beside it](sql.md#the-shell), and ends with it",
+        "`false`: an INSERT in the shell [runs in the background](sql.md#the-shell), and stops when \
+         the shell exits",
     )
     .otherwise("true"),
     // Any text is taken: scripts have had this key since before it did anything.
@@ -68,25 +72,26 @@ pub const SETTINGS: &[Setting] = &[
         RESULT_MODE,
         Kind::Text,
         "TABLE",
-        "what a terminal shows of a SELECT: `CHANGELOG` each change, `TABLE` and `TABLEAU` the final rows of input that ends",
+        "how a terminal shows a SELECT: `CHANGELOG` shows each change, `TABLE` and `TABLEAU` the \
+         final rows of bounded input",
     ),
     setting(
         MAX_RESULT_ROWS,
         Kind::Integer(1, u32::MAX as i64),
         "1000000",
-        "final rows that are held of a SELECT that updates its rows; a query with more fails",
+        "maximum number of result rows buffered for an updating SELECT; a query with more fails",
     ),
     setting(
         "table.exec.sink.not-null-enforcer",
         Kind::OneOf(&["ERROR", "DROP"]),
         "ERROR",
-        "what happens to a NULL for a NOT NULL column: `ERROR` fails the job, `DROP` drops the row",
+        "how a NULL in a NOT NULL column is handled: `ERROR` fails the job, `DROP` drops the row",
     ),
     setting(
         RUNTIME_MODE,
         Kind::OneOf(&["streaming", "batch", "automatic"]),
         "streaming",
-        "`batch`: results are [given once](sql.md#batch-mode), when all input has been read",
+        "`batch`: results are [emitted once](sql.md#batch-mode), after all input has been read",
     ),
     setting(
         STATE_TTL,
@@ -94,34 +99,44 @@ pub const SETTINGS: &[Setting] = &[
         "0 ms",
         "the [state TTL](sql.md#state-ttl): the state of a key expires this long after its last update; 0: never",
     ),
-    setting(PYTHON_EXECUTABLE, Kind::Text, "python3", "runs [functions of Python](functions.md#python)"),
+    setting(PYTHON_EXECUTABLE, Kind::Text, "python3", "interpreter for [Python UDFs](functions.md#python)"),
     setting(
         PYTHON_FILES,
         Kind::Text,
         "",
-        "where their modules are: files, directories and archives, separated by commas",
+        "comma-separated files, directories and archives that contain the modules of Python UDFs",
     ),
-    setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "how long such a function may take for a batch"),
-    setting(JAVA_EXECUTABLE, Kind::Text, "", "runs [functions of Java](functions.md#java)")
-        .otherwise("that of `JAVA_HOME`, or `java`"),
+    setting(PYTHON_TIMEOUT, Kind::Duration, "5 min", "timeout of a Python UDF for one batch"),
+    setting(JAVA_EXECUTABLE, Kind::Text, "", "JVM executable for [Java UDFs](functions.md#java)")
+        .otherwise("from `JAVA_HOME`, or `java`"),
     setting(
         JAVA_OPTIONS,
         Kind::Text,
         "",
-        "for the JVM, separated by blanks: `-Xmx2g` gives it more than 512 MB",
+        "space-separated JVM options; `-Xmx2g` raises the heap limit from 512 MB",
     ),
-    setting(JAVA_FLINK_JARS, Kind::Text, "", "a directory with Flink's jars, which such functions need")
+    setting(JAVA_FLINK_JARS, Kind::Text, "", "directory with Flink's jars, which Java UDFs require")
         .otherwise("`FLINK_HOME`, or Maven's cache"),
-    setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "how long such a function may take for a batch"),
-    setting(JARS, Kind::Text, "", "jars with functions, as by `ADD JAR`, separated by `;`"),
-    setting(JOB_PARAMETERS, Kind::Text, "", "what `getJobParameter` gives them: `key:value,key:'a,b'`"),
+    setting(JAVA_TIMEOUT, Kind::Duration, "5 min", "timeout of a Java UDF for one batch"),
+    setting(JARS, Kind::Text, "", "jars that contain UDFs, as with `ADD JAR`, separated by `;`"),
+    setting(
+        JOB_PARAMETERS,
+        Kind::Text,
+        "",
+        "job parameters that UDFs read with `getJobParameter`: `key:value,key:'a,b'`",
+    ),
     setting(
         PREDICT_CONCURRENCY,
         Kind::Integer(1, MAX_CONCURRENCY as i64),
         "10",
-        "requests that each subtask of [ML_PREDICT](models.md) has on their way",
+        "maximum number of in-flight requests per [ML_PREDICT](models.md) subtask",
     ),
-    setting(PREDICT_TIMEOUT, Kind::Duration, "3 min", "how long it waits for one row, with all retries"),
+    setting(
+        PREDICT_TIMEOUT,
+        Kind::Duration,
+        "3 min",
+        "timeout of ML_PREDICT for one row, including all retries",
+    ),
     // Its rows stay in order.
     ignored("table.exec.async-ml-predict.output-mode"),
     // Rows come in batches anyway, and each changes its result.

@@ -1,7 +1,7 @@
-//! What can go wrong between text and plan: one error type that knows where in the text it happened, and draws it.
+//! The error type of parsing and planning, which carries a source location and can render it.
 //!
-//! Invariant: lines and columns count from 1, columns in characters; a location always lies in the text as the user
-//! wrote it, never in a rewritten one.
+//! Invariant: lines and columns are 1-based, and columns count characters. A location always refers to the
+//! user's original text, never to rewritten text.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -10,11 +10,11 @@ use sqlparser::parser::ParserError;
 use sqlparser::tokenizer::Span;
 use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, secrets};
 
-/// Nesting (brackets, subqueries, prefix operators) that `sqlparser` follows. Each level costs several stack frames; this
-/// many fit a thread of 2 MiB in a debug build.
+/// Maximum nesting depth (parentheses, subqueries, prefix operators) in `sqlparser`. Each level costs several
+/// stack frames; this many fit in a 2 MiB stack in a debug build.
 pub(crate) const MAX_NESTING: usize = 60;
 
-/// The part of the work that refused the statement.
+/// The stage that rejected the statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ErrorKind {
     /// The text is no Flink SQL.
@@ -29,7 +29,7 @@ pub enum ErrorKind {
     Configuration,
 }
 
-/// A place in the text of a script.
+/// A location in the text of a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
     /// Line, from 1.
@@ -48,7 +48,7 @@ impl Location {
     }
 }
 
-/// Why a statement was refused.
+/// An error from parsing, validating or planning a statement.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct SqlError {
@@ -201,10 +201,10 @@ fn without<'a>(message: &str, secrets: impl Iterator<Item = &'a str>) -> String 
     message
 }
 
-/// Characters of a line that are drawn.
+/// Maximum number of characters of a source line that are shown.
 const MAX_SHOWN: usize = 300;
 
-/// What a tab is drawn as.
+/// Replacement for a tab in a rendered source line.
 const TAB: &str = "    ";
 
 /// Columns of a terminal that the text takes.
@@ -242,8 +242,8 @@ impl From<ParserError> for SqlError {
                 return Self::new(
                     ErrorKind::Parse,
                     format!(
-                        "the statement is nested too deeply: more than {MAX_NESTING} brackets, subqueries or functions within \
-                         one another; split it with views or WITH"
+                        "the statement is nested too deeply: more than {MAX_NESTING} levels of \
+                         parentheses, subqueries or function calls; split it with views or WITH"
                     ),
                 );
             }

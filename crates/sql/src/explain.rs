@@ -1,4 +1,4 @@
-//! Plans as text, in the style of Flink's EXPLAIN.
+//! Renders plans as text, in the format of Flink's EXPLAIN.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ use crate::physical::distribution::distribution;
 use crate::plan::describe::{at, describe, names};
 use crate::plan::{Column, Plan, changelog};
 
-/// What stands beside the operators.
+/// The extra information that is printed with each operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Beside {
     Nothing,

@@ -1,4 +1,4 @@
-//! Copying rows by their indices, which may repeat, so that the result can be far larger than the source.
+//! Gathers rows by index. Indices may repeat, so the result can be much larger than the source.
 
 use arrow::array::{Array, ArrayRef, UInt32Array, new_null_array};
 use arrow::compute::interleave;

@@ -1,6 +1,6 @@
-//! Integer-like columns as `i64`, which is what most keys are.
+//! Converts integer-like columns, the most common keys, to and from `i64`.
 //!
-//! Invariant: what [`widen`] takes, [`is_integer_like`] names and [`narrow`] gives back.
+//! Invariant: [`widen`], [`is_integer_like`] and [`narrow`] support the same set of types.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Flink SQL: text becomes statements ([`parser`]), statements become bound plans, and plans become operators on Arrow
-//! batches ([`operators`], [`expr`]). A [`session::Session`] does it all.
+//! The Flink SQL engine. It parses text into statements ([`parser`]), binds them to plans, and translates
+//! plans into operators on Arrow batches ([`operators`], [`expr`]). [`session::Session`] is the entry point.
 mod batch_size;
 mod binder;
 pub mod catalog;

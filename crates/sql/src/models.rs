@@ -1,4 +1,5 @@
-//! Models: what CREATE MODEL makes, and ML_PREDICT asks. As functions, they are the session's, whichever database their name has.
+//! Models, which CREATE MODEL defines and ML_PREDICT calls. Like functions, they belong to the session,
+//! regardless of the database in their name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +12,7 @@ use streamkeeper_types::schema::Field;
 use crate::error::{ErrorKind, SqlError};
 use crate::parser::{ColumnDef, ColumnKind, CreateModel, Drop};
 
-/// No more requests of a subtask are on their way: each has a connection.
+/// Maximum number of in-flight requests per subtask. Each uses its own connection.
 pub(crate) const MAX_CONCURRENCY: usize = 1_000;
 
 /// One model.
@@ -30,7 +31,7 @@ impl std::fmt::Debug for Model {
     }
 }
 
-/// How a model is asked.
+/// Concurrency and timeout of the requests to a model.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Asking {
     /// Requests at a time, of each subtask.
@@ -72,14 +73,19 @@ impl Models {
     pub(crate) fn create(&mut self, create: &CreateModel) -> Result<(), SqlError> {
         let (name, span) = (last(&create.name), create.name.span());
         if self.named.contains_key(&name) {
-            let refused = SqlError::catalog(format!("model `{name}` exists already")).at(span);
+            let refused = SqlError::catalog(format!("model `{name}` already exists")).at(span);
             return if create.if_not_exists { Ok(()) } else { Err(refused) };
         }
         let column = |column: &ColumnDef| {
             let (type_name, is_metadata) = match &column.kind {
                 ColumnKind::Physical(data_type) => (data_type, false),
                 ColumnKind::Metadata { data_type, key: None, .. } => (data_type, true),
-                _ => return Err(SqlError::unsupported("AS and METADATA FROM in a model", column.name.span)),
+                _ => {
+                    return Err(SqlError::unsupported(
+                        "a computed or metadata column in a model",
+                        column.name.span,
+                    ));
+                }
             };
             Ok((Field::new(column.name.value.clone(), type_name.data_type.clone()), is_metadata))
         };

@@ -1,4 +1,4 @@
-//! Binds calls: of plain functions, of aggregates, of `row_number()`, and of functions that give several rows.
+//! Binds function calls: scalar functions, aggregates, `row_number()`, and set-returning functions.
 
 use sqlparser::ast::{
     self, DuplicateTreatment, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments,
@@ -13,7 +13,7 @@ use crate::{Error, Result, Type, Value, error, tables, unsupported};
 const AGGREGATES: &[&str] =
     &["count", "min", "max", "sum", "bool_and", "every", "bool_or", "array_agg", "string_agg"];
 
-/// These are computed as an array, whose elements become rows.
+/// Set-returning functions. Each is evaluated to an array, whose elements become rows.
 const SETS: &[&str] =
     &["unnest", "generate_series", "generate_subscripts", "_pg_expandarray", "pg_partition_ancestors"];
 
@@ -89,7 +89,7 @@ impl Binder {
                 let (array, element) = self.elements(&name, args)?;
                 let computed = self.computed("set-returning functions")?;
                 if array.reads().contains(&(computed.id + 2)) {
-                    return Err(unsupported("a set-returning function within another"));
+                    return Err(unsupported("a nested set-returning function"));
                 }
                 computed.sets.push(array);
                 Ok(Expr::column(computed.id + 2, computed.sets.len() - 1, element))
@@ -148,7 +148,7 @@ impl Binder {
         let reads: Ids = args.iter().flat_map(Expr::reads).collect();
         let mut own = self.tables().iter().flat_map(|table| &table.columns);
         if !reads.is_empty() && own.all(|(_, column)| column.reads().is_disjoint(&reads)) {
-            return Err(unsupported("an aggregate of an outer query's columns"));
+            return Err(unsupported("an aggregate over columns of an outer query"));
         }
         let order = match &list.clauses[..] {
             [] => Vec::new(),

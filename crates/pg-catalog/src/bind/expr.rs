@@ -1,4 +1,5 @@
-//! Binds expressions other than calls. Most forms of SQL become a few [kinds](Kind) and calls.
+//! Binds expressions other than function calls. Most SQL syntax is lowered to function calls and a few
+//! [expression kinds](Kind).
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Binds `FROM` to a flat list of tables. Inner joins give their conditions to `WHERE`; a left join keeps its own.
+//! Binds `FROM` to a flat list of tables. Inner join conditions are merged into `WHERE`; a left join keeps
+//! its own.
 
 use sqlparser::ast::{self, JoinConstraint, JoinOperator, TableAlias, TableFactor};
 
@@ -72,7 +73,7 @@ impl Binder {
             let (constraint, is_left) = match &join.join_operator {
                 JoinOperator::Join(on) | JoinOperator::Inner(on) | JoinOperator::CrossJoin(on) => (on, false),
                 JoinOperator::Left(on) | JoinOperator::LeftOuter(on) => (on, true),
-                _ => return Err(unsupported("a join other than an inner, cross or left one")),
+                _ => return Err(unsupported("a join other than INNER, CROSS or LEFT")),
             };
             let before = joined.items.len();
             self.factor(&join.relation, joined)?;
@@ -114,7 +115,7 @@ impl Binder {
         if joined.items.len() >= MAX_TABLES {
             return Err(error(
                 "54000",
-                format!("a query of the catalog can join at most {MAX_TABLES} tables"),
+                format!("a system catalog query can join at most {MAX_TABLES} tables"),
             ));
         }
         let id = self.id();

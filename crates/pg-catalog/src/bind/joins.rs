@@ -1,11 +1,12 @@
-//! Orders the tables of a join, and checks each condition as early as it can be.
+//! Chooses the join order, and evaluates each predicate as early as possible.
 //!
-//! A left join may come as soon as the tables that its own conditions read: its rows depend on nothing else.
+//! A left join can be placed as soon as the tables that its own conditions reference are available, because
+//! its rows depend on nothing else.
 
 use super::from::{Item, Joined};
 use crate::plan::{Expr, Ids, Kind, Step};
 
-/// A condition that is no `AND`.
+/// One operand of a top-level `AND`.
 struct Conjunct {
     expr: Expr,
     reads: Ids,

@@ -1,4 +1,5 @@
-//! Binding: from the syntax tree to a [plan](crate::plan). This file has the scopes of names and the coercions.
+//! The binder: turns the syntax tree into a [plan](crate::plan). This file implements name scopes and type
+//! coercion.
 
 mod call;
 mod expr;
@@ -14,10 +15,11 @@ use crate::plan::{Columns, Computed, Expr, Kind, Query};
 use crate::{Prepared, Result, Type, Value, error, parse, unsupported};
 
 const MAX_DEPTH: usize = 1_000;
-/// How many nodes may be copied: `*`, `BETWEEN` and `CASE x` could make a short text a huge tree.
+/// Maximum number of nodes that binding may copy: `*`, `BETWEEN` and `CASE x` can expand a short query into a
+/// huge tree.
 const MAX_COPIED: usize = 500_000;
 
-/// A table in `FROM`, as names see it.
+/// A table in `FROM`, with the columns that it brings into scope.
 struct Named {
     name: String,
     columns: Vec<(String, Expr)>,
@@ -32,7 +34,7 @@ struct Scope {
     computed: Option<Computed>,
 }
 
-/// What a name of `WITH` stands for.
+/// What the name of a common table expression resolves to.
 #[derive(Clone)]
 enum With {
     Query(Arc<Query>),

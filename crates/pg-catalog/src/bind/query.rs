@@ -1,4 +1,4 @@
-//! Binds queries: `WITH`, `SELECT`, `VALUES`, and the operations on sets.
+//! Binds queries: `WITH`, `SELECT`, `VALUES` and set operations.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::{Result, Type, error, unsupported};
 
 const MAX_COLUMNS: usize = 1_664;
 
-/// The clauses that follow a query's body.
+/// The `ORDER BY`, `OFFSET` and `LIMIT` clauses of a query.
 #[derive(Default, Clone, Copy)]
 struct Tail<'a> {
     order: &'a [ast::OrderByExpr],
@@ -128,7 +128,7 @@ impl Binder {
                 let (left, right) = (binder.converted(left, &types)?, binder.converted(right, &types)?);
                 Ok((left.columns.clone(), Body::Set { operator: *op, is_all, left, right, work: None }))
             })?,
-            _ => return Err(unsupported("a statement that is no query")),
+            _ => return Err(unsupported("a statement other than a query")),
         };
         if tail.order.is_empty() && tail.limit.or(tail.offset).is_none() {
             return Ok(query);
@@ -256,7 +256,7 @@ impl Binder {
             self.tables().iter().filter(|named| table.as_ref().is_none_or(|table| named.name == *table))
         {
             if table.is_none() && !named.merged.is_empty() {
-                return Err(unsupported("* of a join with USING"));
+                return Err(unsupported("* over a join with USING"));
             }
             outputs.extend(named.columns.iter().cloned());
         }

@@ -1,4 +1,4 @@
-//! The functions of arrays, and of values of any type. One that gives rows gives them as an array.
+//! Array functions and polymorphic functions. Set-returning functions return their rows as an array.
 
 use super::{Call, Function, function};
 use crate::{Result, Type as T, Value, error};
@@ -69,7 +69,10 @@ fn check_alike(expected: Option<T>, given: T) -> Result<()> {
         {
             Ok(())
         }
-        _ => Err(error("42883", format!("the function takes no argument of type {} here", given.name()))),
+        _ => Err(error(
+            "42883",
+            format!("the function does not accept an argument of type {} in this position", given.name()),
+        )),
     }
 }
 

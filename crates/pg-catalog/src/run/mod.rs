@@ -1,4 +1,4 @@
-//! Runs a plan. This file evaluates expressions, and counts the work and the memory, which are both bounded.
+//! Executes a plan. This file evaluates expressions, and enforces the limits on steps and memory.
 
 mod arrays;
 mod objects;
@@ -14,11 +14,11 @@ use crate::plan::{Expr, Kind, Row, Rows};
 use crate::{Catalog, Prepared, Result, Session, Type, Value, error, parse_array};
 
 const MAX_STEPS: usize = 100_000_000;
-/// What was freed meanwhile counts as well.
+/// Limit on the total memory that a query allocates, including memory that it has freed again.
 const MAX_BYTES: usize = 256 << 20;
 const MAX_DEPTH: usize = 2_000;
 
-/// What a function is called with.
+/// The arguments and context of a function call.
 pub(crate) struct Call<'a, 'b> {
     run: &'a mut Run<'b>,
     args: &'a [Value],
@@ -45,7 +45,7 @@ impl Call<'_, '_> {
 
 type Compute = fn(&mut Call) -> Result<Value>;
 
-/// A function of SQL. If its last argument is [`Type::ANY`], it takes any number of those.
+/// A built-in SQL function. It is variadic if its last argument is [`Type::ANY`].
 #[derive(Debug)]
 pub(crate) struct Function {
     /// Its names, with spaces between them.
@@ -150,7 +150,7 @@ impl Run<'_> {
         if self.steps > MAX_STEPS {
             return Err(error(
                 "54000",
-                format!("the query takes more than {MAX_STEPS} steps: ask for fewer objects"),
+                format!("the query exceeds the limit of {MAX_STEPS} steps: select fewer objects"),
             ));
         }
         Ok(())
@@ -161,7 +161,10 @@ impl Run<'_> {
         if self.bytes > MAX_BYTES {
             return Err(error(
                 "54000",
-                format!("the query takes more than {} MiB: ask for fewer objects", MAX_BYTES >> 20),
+                format!(
+                    "the query exceeds the memory limit of {} MiB: select fewer objects",
+                    MAX_BYTES >> 20
+                ),
             ));
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The functions that tell of the catalog's objects and of the session, and the names that OIDs are shown as.
+//! System information functions for catalog objects and the session, and the display names of OIDs.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::catalog::{Class, hash};
 use crate::names::{parts, quote};
 use crate::{Result, Type, Type as T, Value, error, tables};
 
-/// Settings that clients ask for, and that hold unless the session has its own.
+/// Default values of settings that clients query. The session's own values take precedence.
 const SETTINGS: &[(&str, &str)] = &[
     ("default_table_access_method", "heap"),
     ("jit", "off"),
@@ -19,11 +19,12 @@ const SETTINGS: &[(&str, &str)] = &[
 
 const VERSION: &str = concat!("PostgreSQL 15.0 (Streamkeeper ", env!("CARGO_PKG_VERSION"), "), 64-bit");
 
-/// Who may do what is decided when they do it, so all privileges are said to be there.
+/// Privilege inquiry functions. They always return true, because authorization is checked when a statement
+/// runs.
 const PRIVILEGES: &str = "has_table_privilege has_schema_privilege has_database_privilege has_column_privilege \
     has_any_column_privilege has_function_privilege has_sequence_privilege has_type_privilege pg_has_role";
 
-/// These describe objects of kinds that do not exist.
+/// Functions that describe kinds of objects that Streamkeeper does not have.
 const ABSENT: &str = "pg_get_ruledef pg_get_triggerdef pg_get_partkeydef pg_get_statisticsobjdef_columns \
     pg_get_statisticsobjdef pg_get_function_result pg_get_function_arguments pg_get_function_identity_arguments \
     pg_get_functiondef pg_get_function_sqlbody pg_get_partition_constraintdef shobj_description";

@@ -1,4 +1,5 @@
-//! Computes the rows of a query. Each stage of a `SELECT` makes a list of frames: the rows of its registers.
+//! Evaluates queries. Each stage of a `SELECT` produces a list of frames, where a frame holds one row per
+//! register.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -11,13 +12,13 @@ use crate::plan::{Aggregate, Body, Direction, Expr, Query, Row, Rows, Select, So
 use crate::tables::Store;
 use crate::{Result, Value, error};
 
-/// The rows of a step that pass its filters, by their keys.
+/// Hash index over the rows of a join step that pass its filters.
 pub(super) type Index = HashMap<Vec<Value>, Vec<Row>>;
 
-/// A row for each step, and then those of the aggregates and of the windows, as far as they are computed.
+/// One row per join step, followed by the aggregate and window results computed so far.
 type Frame = Vec<Row>;
 
-/// What an allocation costs beside its contents, with the pointer to it.
+/// Bytes that an allocation costs in addition to its contents, including the pointer to it.
 const OVERHEAD: usize = 48;
 
 fn compare<'a>(keys: impl Iterator<Item = (&'a Value, &'a Value, Direction)>) -> Ordering {

@@ -1,4 +1,5 @@
-//! The functions of strings. One whose result can be far longer than its arguments counts the bytes before it makes them.
+//! String functions. A function whose result can be much longer than its arguments charges the memory limit
+//! before it allocates.
 
 use std::rc::Rc;
 
@@ -122,7 +123,7 @@ fn matches(call: &mut Call, pattern: String) -> Result<Value> {
 fn compile(pattern: &str) -> Result<Regex> {
     // These escapes mean something else in PostgreSQL than in the library.
     if ["\\b", "\\B", "\\<", "\\>"].iter().any(|escape| pattern.replace("\\\\", "").contains(escape)) {
-        return Err(unsupported("this escape of a regular expression"));
+        return Err(unsupported("this regular expression escape"));
     }
     RegexBuilder::new(pattern)
         .size_limit(MAX_PATTERN_BYTES)

@@ -1,4 +1,4 @@
-//! Queries of `pg_catalog` and `information_schema`, and what they may learn of a session.
+//! Runs queries on `pg_catalog` and `information_schema`, and gives them access to session information.
 
 use std::cell::RefCell;
 

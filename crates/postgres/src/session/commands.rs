@@ -1,6 +1,7 @@
-//! Transactions, settings and cursors.
+//! Executes session commands: transactions, settings and cursors.
 //!
-//! Invariant: `TimeZone` and `search_path` say what the engine's session has as its time zone and its database, whichever of the two was set.
+//! Invariant: `TimeZone` and `search_path` always match the time zone and the current database of the
+//! engine's session, whichever side was changed.
 
 use std::collections::BTreeMap;
 
@@ -98,7 +99,9 @@ impl Session {
             return Ok(self.take_settings(settings).map(|()| "COMMIT")?);
         }
         if has_changed {
-            wire.put_notice("nothing is rolled back: tables are changed and jobs are submitted at once")?;
+            wire.put_notice(
+                "ROLLBACK has no effect: table changes and job submissions are applied immediately",
+            )?;
         }
         Ok(self.take_settings(before).map(|()| "ROLLBACK")?)
     }
@@ -173,7 +176,11 @@ impl Session {
                 let (mut open, wanted) = (self.close(cursor)?, rows.unwrap_or(u64::MAX));
                 if wanted > most {
                     self.portals.insert(cursor.clone(), open);
-                    return Err(error("0A000", "a FETCH cannot be taken in parts: fetch fewer rows").into());
+                    return Err(error(
+                        "0A000",
+                        "a FETCH cannot be executed with a row limit: fetch fewer rows instead",
+                    )
+                    .into());
                 }
                 let mut rows = open.rows.take().map_or_else(|| self.start(&open), Ok)?;
                 let (formats, zone, interrupt) = (&portal.formats, self.zone, &self.interrupt);

@@ -1,8 +1,9 @@
-//! What a client's statements do, and what is kept between them.
+//! A client session: executes statements, and holds the state between them.
 //!
-//! - `commands`: transactions, settings and cursors; `catalog`: queries of `pg_catalog`
+//! - `commands`: transactions, settings and cursors; `catalog`: queries on `pg_catalog`
 //!
-//! Invariant: a transaction is bookkeeping that drivers expect. Each statement sees its own moment, and what it changes is changed at once.
+//! Invariant: transactions are only tracked because drivers expect them. Each statement reads its own
+//! snapshot, and its changes take effect immediately.
 
 mod catalog;
 mod commands;
@@ -24,11 +25,12 @@ use crate::settings::Settings;
 use crate::statement::{Action, Preparer, Statement};
 use crate::wire::Wire;
 
-/// What a session keeps of prepared statements, and of portals and cursors: how many, and how many bytes.
+/// Maximum number and total bytes of a session's prepared statements. Portals and cursors have a limit of the
+/// same form.
 const MOST_STATEMENTS: (usize, usize) = (10_000, 8 << 20);
 const MOST_PORTALS: (usize, usize) = (64, 8 << 20);
 
-/// A statement with its values; a cursor is one, too.
+/// A prepared statement with bound parameter values. A cursor is a portal too.
 pub(crate) struct Portal {
     statement: Arc<Statement>,
     parameters: Vec<Option<String>>,
@@ -63,7 +65,7 @@ struct Transaction {
     has_changed: bool,
 }
 
-/// How an execution has ended.
+/// The outcome of executing a portal.
 pub(crate) enum Ended {
     Empty,
     /// With this tag.
@@ -94,7 +96,7 @@ pub(crate) struct Session {
 }
 
 fn too_many(what: &str, (count, bytes): (usize, usize)) -> Error {
-    error("54000", format!("a session keeps at most {count} {what} of {bytes} bytes together: close some"))
+    error("54000", format!("a session can hold at most {count} {what}, totaling {bytes} bytes: close some"))
 }
 
 fn changed() -> Error {

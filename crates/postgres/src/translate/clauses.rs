@@ -1,4 +1,4 @@
-//! What is around expressions: names, the columns of a result, GROUP BY, ORDER BY and LIMIT.
+//! Translates the clauses of a query: names, result columns, GROUP BY, ORDER BY and LIMIT.
 
 use std::ops::ControlFlow;
 
@@ -11,7 +11,8 @@ use streamkeeper_pg_catalog::column_name;
 use super::{Rewriter, Role, quoted};
 use crate::error::{Error, Result, error, unsupported};
 
-/// Of all that GROUP BY copies from the columns that it names, in bytes of their text: copies of copies grow fast.
+/// Maximum total size, in bytes of SQL text, of the select-list expressions that are copied into GROUP BY.
+/// Nested copies grow quickly.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 fn name_of(item: &SelectItem) -> Option<String> {
@@ -119,7 +120,10 @@ impl Visitor<'_, '_> {
             if let Some(SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. }) = item {
                 self.copied += expr.to_string().len();
                 if self.copied > MAX_COPIED_BYTES {
-                    return Err(error("54001", "the statement is too large: GROUP BY names too much"));
+                    return Err(error(
+                        "54001",
+                        "the statement is too large: the expressions that GROUP BY references are too long",
+                    ));
                 }
                 *key = expr.clone();
             }
@@ -139,7 +143,7 @@ impl VisitorMut for Visitor<'_, '_> {
             *query.body,
             SetExpr::Insert(_) | SetExpr::Update(_) | SetExpr::Delete(_) | SetExpr::Merge(_)
         ) {
-            return ControlFlow::Break(unsupported("a statement that writes within a query"));
+            return ControlFlow::Break(unsupported("a data-modifying statement inside a query"));
         }
         query
             .with

@@ -1,6 +1,7 @@
-//! Operators, casts and functions. The parts of an expression have been rewritten before it.
+//! Translates operators, casts and functions, bottom-up.
 //!
-//! What depends on types is left to the engine, as a call with [`POSTGRES_PREFIX`]. A function that is not named here is Flink's.
+//! Type-dependent translations are deferred to the engine, as calls whose names start with
+//! [`POSTGRES_PREFIX`]. Functions that are not listed here are passed through to Flink SQL.
 
 use sqlparser::ast::{
     BinaryOperator as Op, DataType, Expr, Function, FunctionArg, FunctionArgExpr, FunctionArguments, Ident,
@@ -263,7 +264,7 @@ impl Rewriter<'_> {
                 return Ok(raw(format!("REGEXP_REPLACE({text}, {pattern}, {by})")));
             }
             ("regexp_replace", _) => {
-                return Err(unsupported("regexp_replace without the flag 'g', or with groups,"));
+                return Err(unsupported("regexp_replace without the flag 'g', or with group references,"));
             }
             ("to_timestamp" | "to_date" | "to_char", _) => {
                 return Err(unsupported(format_args!("{name} with a pattern")));

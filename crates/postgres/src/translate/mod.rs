@@ -1,11 +1,12 @@
-//! PostgreSQL's SELECT as Flink SQL. Pure.
+//! Translates PostgreSQL's SELECT to Flink SQL. Performs no I/O.
 //!
-//! A query becomes a [`Template`]: text with slots for its strings and parameters. In PostgreSQL these have the type of what stands beside them, so the
-//! engine is asked for that once; then literals fill the slots for each execution.
+//! A query becomes a [`Template`]: SQL text with slots for its string literals and parameters. In PostgreSQL
+//! these take their types from the context, so the engine infers the types once. Each execution then fills
+//! the slots with literals.
 //!
 //! - `clauses`: names, GROUP BY, ORDER BY, LIMIT; `expressions`: operators, casts and functions
 //!
-//! Invariant: no value of a client is written into the text but as a [literal](crate::values::literal).
+//! Invariant: a client's value is only ever written into the text as a [literal](crate::values::literal).
 
 mod clauses;
 mod expressions;
@@ -22,7 +23,7 @@ use crate::error::{Result, error, unsupported};
 use crate::tables::Tables;
 use crate::values::{integer, kind_of, literal, type_of};
 
-/// Stands around the number of a slot: no query has it.
+/// Delimits a slot number in a template. No query can contain this character.
 const MARK: char = '\0';
 
 #[derive(Debug, Clone)]
@@ -53,7 +54,7 @@ struct Slot {
     kind: Option<TypeKind>,
 }
 
-/// What a query is translated by.
+/// The catalog and session information that translation needs.
 pub(crate) struct Context<'a> {
     pub(crate) tables: &'a Tables,
     /// The names of the tables that it mentions and of their columns, by the same in lower case.
@@ -67,7 +68,7 @@ pub(crate) struct Context<'a> {
     pub(crate) targets: Vec<TypeKind>,
 }
 
-/// See the module.
+/// A translated query: Flink SQL text with slots for string literals and parameters.
 #[derive(Debug)]
 pub(crate) struct Template {
     text: String,
@@ -185,7 +186,7 @@ impl Template {
             if bytes > MAX_FILLED_BYTES {
                 Err(error(
                     "54000",
-                    format!("the values of a statement have more than {MAX_FILLED_BYTES} bytes"),
+                    format!("the values in the statement exceed the limit of {MAX_FILLED_BYTES} bytes"),
                 ))
             } else {
                 Ok(filled)
@@ -194,7 +195,7 @@ impl Template {
     }
 }
 
-/// A parameter counts wherever it stands.
+/// Maximum total size of the values that fill a template. A parameter counts once per occurrence.
 const MAX_FILLED_BYTES: usize = 8 << 20;
 
 impl Slot {

@@ -1,4 +1,5 @@
-//! A parameter as a client sends it, in PostgreSQL's text form: so there is one way for values to go on.
+//! Converts a parameter from the client's format to PostgreSQL's text format, so that later stages handle
+//! only one format.
 
 use std::io::Write;
 

@@ -1,6 +1,6 @@
-//! A value in PostgreSQL's text form as a literal of Flink SQL.
+//! Converts a value in PostgreSQL's text format to a Flink SQL literal.
 //!
-//! Invariant: nothing of the value gets into the literal but what was parsed, or quoted as a string.
+//! Invariant: the literal contains only parsed values or quoted strings, never raw client input.
 
 use chrono::{Datelike, NaiveDateTime, Timelike};
 use streamkeeper_pg_catalog::{Type, parse_array};
@@ -88,7 +88,7 @@ pub(crate) fn literal(text: Option<&str>, kind: &TypeKind, zone: Zone) -> Result
                 format!("ARRAY[{}]", items.join(", "))
             }
         }
-        _ => return Err(unsupported(format_args!("a value of type {kind} as a parameter or a string"))),
+        _ => return Err(unsupported(format_args!("a parameter or string literal of type {kind}"))),
     })
 }
 
@@ -150,8 +150,8 @@ fn interval((months, micros): (i64, i64)) -> Result<String> {
                 seconds % 60
             ))
         }
-        (0, _) => Err(unsupported("an interval that is finer than milliseconds")),
+        (0, _) => Err(unsupported("an interval with sub-millisecond precision")),
         (months, 0) => Ok(format!("(INTERVAL {sign}'{}-{}' YEAR(4) TO MONTH)", months / 12, months % 12)),
-        _ => Err(unsupported("an interval of both months and days")),
+        _ => Err(unsupported("an interval with both months and days")),
     }
 }

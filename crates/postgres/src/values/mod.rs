@@ -1,7 +1,8 @@
-//! Values between PostgreSQL's types and Flink's. Pure.
+//! Converts values between PostgreSQL's and Flink's types. Performs no I/O.
 //!
-//! - `write`: a column for a client, as text or binary
-//! - `binary`: a parameter in binary form as text; `literal`: text as a literal of Flink SQL; `time`: the texts of times
+//! - `write`: encodes result columns, in text or binary format
+//! - `binary`: converts binary parameters to text; `literal`: converts text to Flink SQL literals; `time`:
+//!   date and time formats
 
 mod binary;
 mod literal;
@@ -16,7 +17,7 @@ pub(crate) use self::literal::{integer, literal};
 pub(crate) use self::write::Writer;
 use crate::error::{Error, error};
 
-/// PostgreSQL counts from the year 2000.
+/// Days from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const EPOCH_DAYS: i64 = 10_957;
 const DAY_MICROS: i64 = 86_400_000_000;
 

@@ -1,4 +1,4 @@
-//! Dates, times and intervals as PostgreSQL writes them, and the forms of them that programs and people send.
+//! Formats dates, times and intervals as PostgreSQL does, and parses the formats that clients send.
 
 use std::io::Write;
 

@@ -1,4 +1,4 @@
-//! A column of Arrow as PostgreSQL sends values, in text or binary form.
+//! Encodes Arrow columns in PostgreSQL's text or binary format.
 
 use std::io::Write;
 
@@ -50,7 +50,7 @@ impl<'a> Writer<'a> {
     pub(crate) fn new(kind: &TypeKind, array: &'a ArrayRef, is_binary: bool, zone: Zone) -> Result<Self> {
         use TypeKind as T;
         let failed = |reason: &dyn ToString| {
-            error("0A000", format!("a value of type {kind} cannot be sent: {}", reason.to_string()))
+            error("0A000", format!("cannot send a value of type {kind}: {}", reason.to_string()))
         };
         let numbers = |each: fn(i64) -> i64| -> Result<Vec<i64>> {
             let numbers = cast(array, &ArrowType::Int64).map_err(|reason| failed(&reason))?;

@@ -1,6 +1,7 @@
-//! Aggregates: which functions they are, of which type, and the aggregation over a relation.
+//! Binds aggregate function calls, derives their result types, and builds the aggregation node.
 //!
-//! Invariant: grouping by both bounds of a window makes a window aggregation; anything less is unbounded.
+//! Invariant: grouping by both `window_start` and `window_end` yields a window aggregation; any other
+//! grouping yields an unbounded aggregation.
 
 use sqlparser::ast::{
     self, DuplicateTreatment, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments,
@@ -20,10 +21,10 @@ use crate::parser;
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, WindowProperty};
 use crate::plan::{Column, Node, Plan, WindowSource};
 
-/// Counts distinct values.
+/// Name of the approximate distinct count, which is computed as an exact `COUNT(DISTINCT …)`.
 const APPROXIMATE: &str = "APPROX_COUNT_DISTINCT";
 
-/// An aggregate over the expressions of its input.
+/// An aggregate call whose arguments are bound to the columns of its input.
 #[derive(Debug, Clone)]
 pub(crate) struct BoundAggregate {
     function: F,
@@ -112,7 +113,10 @@ impl Binder<'_> {
         // Exact, and so a good approximation; but Flink has it for bounded input only.
         let is_approximate = name == APPROXIMATE;
         if is_approximate && self.ctx.streaming {
-            return Err(SqlError::validation(format!("{name} is for execution.runtime-mode = batch"), span));
+            return Err(SqlError::validation(
+                format!("{name} is only supported with execution.runtime-mode = batch"),
+                span,
+            ));
         }
         let known = aggregate(if is_approximate { "COUNT" } else { &name });
         let Some(Aggregate { function, needs_over, .. }) = known else {
@@ -161,7 +165,12 @@ impl Binder<'_> {
                     args.extend(entry.transpose().map_err(|e| SqlError::validation(e.to_string(), span))?);
                 }
                 FunctionArg::Unnamed(FunctionArgExpr::Wildcard) if function == F::Count => {}
-                other => return Err(SqlError::validation(format!("{name} does not take `{other}`"), span)),
+                other => {
+                    return Err(SqlError::validation(
+                        format!("{name} does not accept the argument `{other}`"),
+                        span,
+                    ));
+                }
             }
         }
         let star = args.is_empty() && function == F::Count && !list.args.is_empty();
@@ -173,7 +182,7 @@ impl Binder<'_> {
             _ => (1, 1),
         };
         if args.len() > 1 && function == F::Count {
-            return Err(SqlError::unsupported("COUNT of several columns", span));
+            return Err(SqlError::unsupported("COUNT with multiple columns", span));
         }
         if !star && !(least..=most).contains(&args.len()) {
             return Err(SqlError::validation(
@@ -204,7 +213,8 @@ impl Binder<'_> {
             let of_text = match list.args.as_slice() {
                 [arg] if is_text && matches!(function, F::Sum | F::Avg) => {
                     format!(
-                        ": CAST({arg} AS DOUBLE) makes numbers of texts, and TRY_CAST NULL of what is none"
+                        ": use CAST({arg} AS DOUBLE) to convert strings to numbers, or TRY_CAST to \
+                         get NULL for invalid values"
                     )
                 }
                 _ => String::new(),
@@ -287,7 +297,7 @@ fn refuse_nested(expr: &ast::Expr) -> Result<(), SqlError> {
     }
 }
 
-/// An aggregation, and where its output holds each key and each aggregate.
+/// An aggregation plan, with the output position of each grouping key and each aggregate.
 pub(crate) struct Aggregated {
     pub(crate) plan: Plan,
     pub(crate) keys: Vec<usize>,

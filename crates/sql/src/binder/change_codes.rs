@@ -1,4 +1,5 @@
-//! `FROM_CHANGELOG(input => TABLE t, op => DESCRIPTOR(op), op_mapping => MAP['c, r', 'INSERT', …])` and TO_CHANGELOG.
+//! Binds the table functions `FROM_CHANGELOG(input => TABLE t, op => DESCRIPTOR(op), op_mapping => MAP['c,
+//! r', 'INSERT', …])` and `TO_CHANGELOG`.
 
 use sqlparser::ast::{self, FunctionArg, Spanned};
 use sqlparser::tokenizer::Span;
@@ -33,14 +34,15 @@ impl Binder<'_> {
         let (input, partition) = self.table_argument(input, None, function)?;
         if !partition.is_empty() {
             return Err(wrong(format!(
-                "Only tables with set semantics may be partitioned, which {function} does not take"
+                "Only tables with set semantics may be partitioned; {function} does not accept \
+                 PARTITION BY"
             )));
         }
         let op = match given[1] {
             None => "op".to_owned(),
             Some(op) => descriptor(op)
                 .map(|name| name.value.clone())
-                .ok_or_else(|| wrong(format!("{function} takes its op column as DESCRIPTOR(column)")))?,
+                .ok_or_else(|| wrong(format!("{function} expects the op column as DESCRIPTOR(column)")))?,
         };
         let codes = match given[2] {
             None => KINDS.iter().map(|(name, kind)| ((*name).to_owned(), *kind)).collect(),
@@ -62,7 +64,8 @@ impl Binder<'_> {
             }
             if has(UPDATE_AFTER) && !has(UPDATE_BEFORE) {
                 return Err(wrong(
-                    "The 'op_mapping' must include UPDATE_BEFORE, since rows are taken back as they were"
+                    "The 'op_mapping' must include UPDATE_BEFORE, because an update must retract the \
+                     previous row"
                         .to_owned(),
                 ));
             }
@@ -84,17 +87,19 @@ impl Binder<'_> {
     fn codes(&self, mapping: &ast::Expr, reads: bool) -> Result<Vec<(String, i8)>, SqlError> {
         let wrong = |message: &str| SqlError::validation(message, mapping.span());
         let elements = parser::map_elements(mapping)
-            .ok_or_else(|| wrong("op_mapping takes MAP['code', 'INSERT', …]"))?;
+            .ok_or_else(|| wrong("op_mapping must have the form MAP['code', 'INSERT', …]"))?;
         let texts = elements.iter().map(|element| match element {
             ast::Expr::Value(value) => value.value.clone().into_string(),
             _ => None,
         });
         let texts: Vec<String> =
-            texts.collect::<Option<_>>().ok_or_else(|| wrong("op_mapping takes text literals"))?;
+            texts.collect::<Option<_>>().ok_or_else(|| wrong("op_mapping accepts only string literals"))?;
         let kind = |name: &str| {
             let found = KINDS.iter().find(|(known, _)| *known == name);
             found.map(|(_, kind)| *kind).ok_or_else(|| {
-                wrong("a row kind of op_mapping is one of INSERT, UPDATE_BEFORE, UPDATE_AFTER, DELETE")
+                wrong(
+                    "each row kind in op_mapping must be one of INSERT, UPDATE_BEFORE, UPDATE_AFTER, DELETE",
+                )
             })
         };
         let mut codes = Vec::new();

@@ -1,4 +1,4 @@
-//! FROM: tables, views, subqueries, joins and UNNEST.
+//! Binds the FROM clause: tables, views, subqueries, joins and UNNEST.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,10 +59,9 @@ impl Binder<'_> {
             JoinConstraint::Using(names) => {
                 let name = |name: &ObjectName| match name_parts(name)?.as_slice() {
                     [name] => Ok(name.clone()),
-                    _ => Err(SqlError::validation(
-                        format!("USING needs the name of a column, not '{name}'"),
-                        span,
-                    )),
+                    _ => {
+                        Err(SqlError::validation(format!("USING expects a column name, not '{name}'"), span))
+                    }
                 };
                 let names = names.iter().map(name).collect::<Result<_, _>>()?;
                 return self.join_using(left, &join.relation, kind, Some(names), span);
@@ -120,10 +119,10 @@ impl Binder<'_> {
         condition: Option<&ast::Expr>,
     ) -> Result<(Plan, Scope), SqlError> {
         let TableFactor::UNNEST { alias, array_exprs, with_ordinality, .. } = relation else {
-            return Err(SqlError::unsupported("This relation", relation.span()));
+            return Err(SqlError::unsupported("This kind of table reference", relation.span()));
         };
         let [collection] = array_exprs.as_slice() else {
-            return Err(SqlError::unsupported("UNNEST of several collections", relation.span()));
+            return Err(SqlError::unsupported("UNNEST with multiple collections", relation.span()));
         };
         let (value, span) = (self.scalar(collection, scope)?, collection.span());
         let elements = Elements {
@@ -173,7 +172,7 @@ impl Binder<'_> {
                 if names.len() != columns.len() {
                     return Err(SqlError::validation(
                         format!(
-                            "{what} gives {} columns, but {} names are given",
+                            "{what} returns {} columns, but {} column aliases are specified",
                             columns.len(),
                             names.len()
                         ),
@@ -256,9 +255,10 @@ impl Binder<'_> {
                 }
                 _ => SqlError::unsupported("LATERAL TABLE(…)", factor.span()),
             }),
-            TableFactor::Derived { lateral: true, .. } => {
-                Err(SqlError::validation("LATERAL needs a relation before it", factor.span()))
-            }
+            TableFactor::Derived { lateral: true, .. } => Err(SqlError::validation(
+                "LATERAL must follow another table in the FROM clause",
+                factor.span(),
+            )),
             TableFactor::Pivot { .. } | TableFactor::Unpivot { .. } => {
                 Err(SqlError::unsupported("PIVOT", factor.span()))
             }
@@ -311,7 +311,7 @@ impl Binder<'_> {
     }
 }
 
-/// What each row has a collection of, and what its elements are called.
+/// A collection-valued expression to unnest for each row, with the aliases of the resulting columns.
 pub(super) struct Elements<'a> {
     /// For errors.
     pub(super) what: &'a str,
@@ -355,7 +355,8 @@ pub(super) fn joined(
     let node = Node::Join { left, right, kind, condition, ttl: [None; 2] };
     let mut plan = Plan { node, schema };
     if compares_clocks && !is_append_join(&plan) {
-        let message = "Processing times of both sides can be compared only as an interval: a.time BETWEEN b.time - INTERVAL … AND b.time + INTERVAL …";
+        let message = "The processing-time attributes of two join inputs can only be compared in an interval \
+         condition: a.time BETWEEN b.time - INTERVAL … AND b.time + INTERVAL …";
         return Err(SqlError::validation(message, span));
     }
     if !is_append_join(&plan) {
@@ -450,7 +451,9 @@ pub(crate) fn name_parts(name: &ObjectName) -> Result<Vec<String>, SqlError> {
         .iter()
         .map(|part| {
             let ident = part.as_ident().map(|ident| ident.value.clone());
-            ident.ok_or_else(|| SqlError::validation(format!("'{name}' is not a name"), name.span()))
+            ident.ok_or_else(|| {
+                SqlError::validation(format!("'{name}' is not a valid identifier"), name.span())
+            })
         })
         .collect()
 }
@@ -481,7 +484,7 @@ pub(crate) fn option_hints(hints: &[ast::Expr]) -> Result<BTreeMap<String, Strin
                 _ => None,
             };
             let (key, value) = pair.ok_or_else(|| {
-                SqlError::validation("OPTIONS takes pairs 'key' = 'value'", function.span())
+                SqlError::validation("The OPTIONS hint expects 'key' = 'value' pairs", function.span())
             })?;
             options.insert(key, value);
         }

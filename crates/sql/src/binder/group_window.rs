@@ -1,7 +1,8 @@
-//! The older group windows: `GROUP BY TUMBLE(ts, size)`, and the functions that tell a group's window.
+//! Binds legacy group windows (`GROUP BY TUMBLE(ts, size)`) and their auxiliary functions, such as
+//! `TUMBLE_START`.
 //!
-//! They mean the window table function over the same rows, grouped by both bounds. The window's columns are in scope under a name that no
-//! user can write.
+//! A group window is rewritten to the equivalent window table function, grouped by both window bounds. The
+//! window columns are in scope under an internal name that users cannot write.
 
 use std::ops::ControlFlow;
 
@@ -17,7 +18,7 @@ use crate::parser::plain_call;
 use crate::plan::Plan;
 use crate::plan::spec::WindowKind;
 
-/// The relation that has the window's columns.
+/// Internal name of the relation that holds the window columns.
 const WINDOW: &str = "$window";
 
 /// A group window as it is written in GROUP BY.
@@ -43,7 +44,7 @@ impl Binder<'_> {
         };
         let Some(window) = group_window(&group_by.remove(at)) else { return Ok((plan, scope)) };
         if let Some(other) = group_by.iter().find_map(group_window) {
-            return Err(SqlError::unsupported("Grouping by several windows", other.span));
+            return Err(SqlError::unsupported("Grouping by multiple windows", other.span));
         }
         let (time, kind) = self.window_of(&window, &scope)?;
         let mut keys = Vec::new();
@@ -88,14 +89,14 @@ impl Binder<'_> {
             ("TUMBLE" | "SESSION", [time, sizes @ ..]) if sizes.len() == 1 => (time, sizes),
             _ => {
                 return Err(SqlError::validation(
-                    format!("The group window {function} takes {expected}"),
+                    format!("The group window {function} expects {expected}"),
                     window.span,
                 ));
             }
         };
         let ScalarExpr::Column { index, .. } = self.scalar(time, scope)? else {
             return Err(SqlError::validation(
-                format!("The group window {function} takes a column as its time, not `{time}`"),
+                format!("The time argument of the group window {function} must be a column, not `{time}`"),
                 time.span(),
             ));
         };

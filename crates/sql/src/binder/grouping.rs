@@ -1,4 +1,5 @@
-//! GROUPING SETS, ROLLUP and CUBE: rows are given once for each set, with NULL for the keys that it has not, and then grouped by all of them.
+//! Binds GROUPING SETS, ROLLUP and CUBE. Each input row is expanded to one row per grouping set, with NULL
+//! for the keys outside that set, and the result is grouped by all keys.
 
 use std::ops::ControlFlow;
 
@@ -12,10 +13,10 @@ use crate::error::SqlError;
 use crate::expr::{ScalarExpr, literal_bigint, literal_null};
 use crate::plan::{Column, Node, Plan, Schema, all_columns, column, same};
 
-/// A CUBE of ten columns has as many.
+/// Maximum number of grouping sets, which a CUBE of ten columns reaches.
 const MAX_SETS: usize = 1024;
 
-/// What GROUP BY says.
+/// The keys and grouping sets of a GROUP BY clause.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Grouping {
     /// All keys, each once.
@@ -37,7 +38,7 @@ impl Grouping {
             };
             sets = sets.iter().flat_map(with).collect();
             if sets.len() > MAX_SETS {
-                let message = format!("GROUP BY asks for more than {MAX_SETS} grouping sets");
+                let message = format!("GROUP BY exceeds the limit of {MAX_SETS} grouping sets");
                 return Err(SqlError::validation(message, element.span()));
             }
         }
@@ -115,7 +116,8 @@ fn is_set(element: &Expr) -> bool {
     }
 }
 
-/// A plan whose rows come once for each grouping set, and the columns that they are grouped by: the keys, the set, and what the functions tell.
+/// A plan that emits each row once per grouping set, with the columns to group by: the keys, the set's id,
+/// and the results of the grouping functions.
 pub(super) struct Expanded {
     pub(super) plan: Plan,
     pub(super) keys: Vec<ScalarExpr>,

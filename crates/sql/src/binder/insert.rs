@@ -1,6 +1,7 @@
-//! INSERT: the columns of a query against those of the sink.
+//! Binds INSERT: checks the columns of the query against the schema of the sink.
 //!
-//! Invariant: what leaves here has exactly the columns that the sink writes, in its order and of its types.
+//! Invariant: the resulting plan has exactly the columns that the sink writes, in the sink's order and with
+//! its types.
 
 use std::sync::Arc;
 
@@ -27,8 +28,9 @@ impl Binder<'_> {
             match quoted(&insert.table) {
                 Some(path) => SqlError::validation(
                     format!(
-                        "There is no table '{path}'. To write files, declare one: CREATE TABLE t (…) WITH ('connector' = 'filesystem', 'path' = \
-                         'a directory', 'format' = 'csv')"
+                        "Table '{path}' not found. To write files, declare a table: CREATE TABLE t \
+                         (…) WITH ('connector' = 'filesystem', 'path' = 'a directory', 'format' = \
+                         'csv')"
                     ),
                     span,
                 ),
@@ -51,8 +53,10 @@ impl Binder<'_> {
             ));
         }
         if table.is_materialized() {
-            let message =
-                format!("'{}' is a materialized table: its rows are those of its query", table.name());
+            let message = format!(
+                "Cannot insert into materialized table '{}': its rows are defined by its query",
+                table.name()
+            );
             return Err(SqlError::validation(message, span));
         }
         self.insert_into(table, insert)
@@ -71,7 +75,8 @@ impl Binder<'_> {
             return Err(SqlError::validation(message, span));
         }
         if insert.on_conflict.is_some() && table.primary_key.is_empty() {
-            let message = format!("ON CONFLICT needs a PRIMARY KEY, which table '{}' has not", table.name());
+            let message =
+                format!("ON CONFLICT requires a PRIMARY KEY, but table '{}' has none", table.name());
             return Err(SqlError::validation(message, span));
         }
         let written = table.written();
@@ -105,7 +110,7 @@ impl Binder<'_> {
             let at = table.partition_keys.iter().find(|key| table.physical[**key].name == column.value);
             let Some(at) = at else {
                 let message =
-                    format!("'{}' is no partition column of table '{}'", column.value, table.name());
+                    format!("'{}' is not a partition column of table '{}'", column.value, table.name());
                 return Err(SqlError::validation(message, column.span));
             };
             let Some(value) = value else { return Ok(None) };

@@ -1,4 +1,5 @@
-//! `LATERAL (SELECT …)`: a relation that is made for each row before it.
+//! Binds `LATERAL (SELECT …)`: a correlated subquery in FROM that is evaluated for each row of the preceding
+//! tables.
 
 use sqlparser::ast::{self, Spanned, TableAlias};
 use sqlparser::tokenizer::Span;
@@ -74,7 +75,7 @@ impl Binder<'_> {
         let conditions = self.join_condition(condition, &all)?;
         if !conditions.is_empty() {
             return Err(SqlError::unsupported(
-                "LATERAL of an aggregate with a condition other than TRUE",
+                "A LATERAL join of an aggregate subquery with a condition other than TRUE",
                 span,
             ));
         }

@@ -1,6 +1,7 @@
-//! MATCH_RECOGNIZE: its pattern, and what DEFINE and MEASURES read of the rows of a match.
+//! Binds MATCH_RECOGNIZE: the pattern, and the references to matched rows in DEFINE and MEASURES.
 //!
-//! Whatever is computed of single rows becomes a column below the search, so that it is computed once for each row.
+//! Subexpressions that depend on a single row become columns of the operator's input, so they are computed
+//! once per row.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;
@@ -24,10 +25,11 @@ use crate::plan::pattern::{Condition, Element, Expression, Pattern, Read, Refere
 use crate::plan::spec::SortKey;
 use crate::plan::{Column, Node, Plan, same};
 
-/// Each row has a bit for each variable that accepts it.
+/// Maximum number of pattern variables. Each row has a bit mask of the variables whose conditions it
+/// satisfies.
 const MAX_VARIABLES: usize = 64;
 
-/// What an expression reads of a match, over the expressions of single rows.
+/// A value that an expression reads from a match, in terms of single-row expressions.
 #[derive(Debug, Clone)]
 enum Wanted {
     First(ScalarExpr, u64),
@@ -38,7 +40,7 @@ enum Wanted {
 
 type Wish = (Option<usize>, Wanted);
 
-/// The names that DEFINE and MEASURES know.
+/// The name scope of DEFINE and MEASURES.
 struct MatchScope<'a, 'b> {
     binder: &'a Binder<'b>,
     input: &'a Scope,
@@ -62,7 +64,7 @@ impl Binder<'_> {
             ..
         } = factor
         else {
-            return Err(SqlError::unsupported("This relation", factor.span()));
+            return Err(SqlError::unsupported("This kind of table reference", factor.span()));
         };
         let span = factor.span();
         if let Some(RowsPerMatch::AllRows(_)) = rows_per_match {
@@ -101,7 +103,7 @@ impl Binder<'_> {
             let (condition, wishes) = bind(&symbol.definition)?;
             if !matches!(condition.data_type().kind, TypeKind::Boolean | TypeKind::Null) {
                 let message = format!(
-                    "DEFINE {} needs a condition, but it is of type {}",
+                    "DEFINE {} must be a BOOLEAN condition, but it is of type {}",
                     symbol.symbol,
                     condition.data_type()
                 );
@@ -240,8 +242,7 @@ impl MatchScope<'_, '_> {
 
     /// `FIRST(expr [, n])`, `LAST(expr [, n])`.
     fn position(&self, name: &str, args: &[&Expr], span: Span) -> Result<ScalarExpr, SqlError> {
-        let wrong =
-            || SqlError::validation(format!("{name} takes a value, and how many rows away it is"), span);
+        let wrong = || SqlError::validation(format!("{name} expects a value and a row offset"), span);
         let (value, offset) = match args {
             [value] => (value, 0),
             [value, offset] => {
@@ -367,7 +368,7 @@ fn elements(pattern: &MatchRecognizePattern, span: Span) -> Result<(Vec<Element>
         );
     }
     if elements.len() > MAX_VARIABLES {
-        return refused(&format!("A pattern has at most {MAX_VARIABLES} variables"));
+        return refused(&format!("A pattern can have at most {MAX_VARIABLES} variables"));
     }
     Ok((elements, within))
 }
@@ -400,7 +401,7 @@ fn add_elements(
                 _ => (&**inner, quantifier, true),
             };
             let P::Symbol(MatchRecognizeSymbol::Named(name)) = inner else {
-                return unsupported("A quantifier of several variables");
+                return unsupported("A quantifier on a group of variables");
             };
             let (least, most) = match quantifier {
                 RepetitionQuantifier::ZeroOrMore => (0, None),
@@ -416,7 +417,8 @@ fn add_elements(
             }
             if most.is_some_and(|most| most == 0 || most < least || most > 10_000) || least > 10_000 {
                 let message = format!(
-                    "The pattern asks for {least} to {most:?} rows of {name}; from 1 to 10000 are possible"
+                    "Invalid quantifier for pattern variable {name}: {least} to {most:?} rows; the \
+                     supported range is 1 to 10000"
                 );
                 return Err(SqlError::validation(message, name.span));
             }

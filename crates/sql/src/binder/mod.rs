@@ -1,10 +1,15 @@
-//! From `sqlparser`'s AST to the logical plan: names, types, time attributes and windows.
+//! The binder: turns `sqlparser`'s AST into a logical plan, resolving names, types, time attributes and
+//! windows.
 //!
-//! What Flink knows and Streamkeeper does not is refused here, by name and place: a plan that leaves the binder means
-//! what Flink would mean by it.
+//! Flink constructs that Streamkeeper does not support are rejected here, with their name and source
+//! location. A bound plan therefore has the same semantics as in Flink.
 //!
-//! - [`scope`]: names; `from`: tables, joins and window table functions; `using`: joins by name; `select`: one SELECT; `aggregate`: its
-//!   aggregates; `over`: OVER; `qualify`: a condition on it; `state_ttl`: its hints; `user_functions`: those of users in FROM and over groups; `order`: ORDER BY and LIMIT; `insert`: the schema check of a sink; `record`: that of a record
+//! - [`scope`]: name resolution
+//! - `from`: tables, joins and window table functions; `using`: USING and NATURAL joins
+//! - `select`: a single SELECT; `aggregate`: its aggregates; `over`: OVER windows; `qualify`: QUALIFY;
+//!   `state_ttl`: the `STATE_TTL` hint; `order`: ORDER BY and LIMIT
+//! - `user_functions`: user-defined table and aggregate functions
+//! - `insert`: the schema check against a sink; `record`: the schema check against a Rust record type
 
 mod aggregate;
 mod change_codes;
@@ -46,7 +51,7 @@ use crate::expr::{EvalContext, ScalarExpr, cast, common_type};
 use crate::plan::{Column, Node, Plan, Table, all_columns};
 use crate::planning::spend;
 
-/// What a name in FROM stands for.
+/// The table or view that a name in FROM resolves to.
 pub(crate) enum Named {
     /// A table.
     Table(Arc<Table>),
@@ -54,7 +59,7 @@ pub(crate) enum Named {
     View { path: [String; 3], query: Box<ast::Query>, columns: Vec<String>, database: DatabasePath },
 }
 
-/// Where the binder finds tables and views.
+/// Resolves table and view names for the binder.
 pub(crate) trait Names {
     /// The table or view of this name, with `hints` merged into its options; an unqualified one is of `database`
     /// (none: the current one).
@@ -84,7 +89,7 @@ pub(crate) trait Names {
     ) -> Result<Named, SqlError>;
 }
 
-/// Views in views, subqueries in subqueries: deeper than this is refused.
+/// Maximum nesting depth of views and subqueries.
 const MAX_DEPTH: usize = 64;
 
 /// Binds one statement.
@@ -215,14 +220,14 @@ impl<'a> Binder<'a> {
             TypeKind::Boolean => Ok(bound),
             TypeKind::Null => implicit_cast(bound, &TypeKind::Boolean.into(), expr.span()),
             _ => Err(SqlError::validation(
-                format!("{clause} must be a condition, but it is of type {}", bound.data_type()),
+                format!("{clause} must be a BOOLEAN condition, but it is of type {}", bound.data_type()),
                 expr.span(),
             )),
         }
     }
 }
 
-/// The names of a query, and of those around it.
+/// The scope of a query together with the scopes of its enclosing queries.
 struct Visible<'a> {
     scope: &'a Scope,
     outer: &'a [Scope],
@@ -270,8 +275,8 @@ impl crate::expr::bind::Scope for Visible<'_> {
 fn no_rowtime(arg: &ast::Expr) -> SqlError {
     SqlError::validation(
         format!(
-            "The argument of CURRENT_WATERMARK() must be a rowtime attribute, but was `{arg}`; declare WATERMARK FOR a \
-             column of its table, and name that column"
+            "The argument of CURRENT_WATERMARK() must be a rowtime attribute, but was `{arg}`; \
+             declare WATERMARK FOR a column of its table, and pass that column"
         ),
         arg.span(),
     )
@@ -315,7 +320,11 @@ pub(crate) fn rename(mut plan: Plan, names: &[String], span: Span) -> Result<Pla
     }
     if names.len() != plan.schema.len() {
         return Err(SqlError::validation(
-            format!("{} column names are given for a relation of {} columns", names.len(), plan.schema.len()),
+            format!(
+                "{} column aliases are specified for a relation with {} columns",
+                names.len(),
+                plan.schema.len()
+            ),
             span,
         ));
     }

@@ -1,7 +1,7 @@
-//! ORDER BY, LIMIT, OFFSET and FETCH of a query.
+//! Binds ORDER BY, LIMIT, OFFSET and FETCH.
 //!
-//! As in Flink, a name in ORDER BY means a column of the result before one of the tables, a whole number the column at that place, and a
-//! subquery without a limit has no order.
+//! As in Flink, a name in ORDER BY resolves to a result column before a table column, an integer is a column
+//! ordinal, and ORDER BY has no effect in a subquery without a limit.
 
 use std::ops::ControlFlow;
 
@@ -16,7 +16,7 @@ use crate::error::SqlError;
 use crate::plan::spec::SortKey;
 use crate::plan::{Node, Plan, column};
 
-/// What a query says of its result as a whole.
+/// The ORDER BY, OFFSET and FETCH clauses of a query.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Ordering<'a> {
     pub(super) by: &'a [OrderByExpr],
@@ -69,7 +69,7 @@ impl<'a> Ordering<'a> {
         let mut order: Vec<SortKey> = Vec::new();
         for (at, by) in keys.iter().zip(self.by) {
             if !is_comparable(&plan.schema[*at].data_type) {
-                let message = format!("ORDER BY of type {}", plan.schema[*at].data_type);
+                let message = format!("ORDER BY on a column of type {}", plan.schema[*at].data_type);
                 return Err(SqlError::unsupported(message, by.span()));
             }
             let descending = matches!(by.options.sort, Some(ast::OrderBySort::Desc));
@@ -150,7 +150,9 @@ fn ordinal(expr: &Expr, columns: usize) -> Result<Option<usize>, SqlError> {
     match number.to_string().parse::<usize>() {
         Ok(at) if (1..=columns).contains(&at) => Ok(Some(at - 1)),
         _ => Err(SqlError::validation(
-            format!("ORDER BY {number} names a column by its place, but the result has only {columns}"),
+            format!(
+                "ORDER BY position {number} is out of range: the select list has only {columns} column(s)"
+            ),
             expr.span(),
         )),
     }
@@ -166,7 +168,7 @@ fn rows(expr: &Expr, clause: &str) -> Result<u64, SqlError> {
     };
     number.ok_or_else(|| {
         let span: Span = expr.span();
-        SqlError::validation(format!("{clause} needs a whole number of rows, but this is `{expr}`"), span)
+        SqlError::validation(format!("{clause} expects a non-negative integer, but found `{expr}`"), span)
     })
 }
 

@@ -1,6 +1,7 @@
-//! OVER: numbers and aggregates of the rows around each row.
+//! Binds OVER windows: ranking functions and aggregates over a frame of rows.
 //!
-//! Each call becomes a column behind those of the relation, and its place in the select list is taken by a name that no user can write.
+//! Each call becomes a column appended to the relation, and is replaced in the select list by an internal
+//! name that users cannot write.
 
 use std::ops::ControlFlow;
 
@@ -22,7 +23,7 @@ use crate::expr::aggregate::aggregate;
 use crate::plan::spec::{AggregateFunction as F, Bound, Frame, SortKey};
 use crate::plan::{Column, Node, Plan, same};
 
-/// A window whose names and types are known.
+/// A bound OVER window specification.
 #[derive(Debug)]
 struct Window {
     partition: Vec<ScalarExpr>,
@@ -159,7 +160,7 @@ impl Binder<'_> {
         if has_own_frame {
             if spec.window_frame.is_some() {
                 return Err(SqlError::validation(
-                    format!("ROW/RANGE not allowed with {name}; it looks at all rows"),
+                    format!("ROW/RANGE not allowed with {name}; the function does not use a window frame"),
                     span,
                 ));
             }
@@ -192,7 +193,7 @@ impl Binder<'_> {
             || matches!(&frame.end_bound, Some(WindowFrameBound::Preceding(None)));
         let is_backward = matches!((start, end), (Bound::Offset(start), Bound::Offset(end)) if start > end);
         if begins_behind || is_backward {
-            return Err(SqlError::validation("The frame of an OVER clause ends before it begins", span));
+            return Err(SqlError::validation("The frame of an OVER clause ends before it starts", span));
         }
         Ok(Frame { rows, start, end })
     }
@@ -213,7 +214,7 @@ impl Binder<'_> {
             _ => None,
         };
         distance.filter(|distance| *distance >= 0).ok_or_else(|| {
-            let expected = if rows { "a number of rows" } else { "a constant INTERVAL or a whole number" };
+            let expected = if rows { "a number of rows" } else { "a constant INTERVAL or an integer" };
             SqlError::validation(
                 format!("The frame of an OVER clause needs {expected}, not `{expr}`"),
                 expr.span(),
@@ -245,7 +246,10 @@ fn written_out(spec: &WindowSpec, windows: &[NamedWindowDefinition]) -> Result<W
     let base = named(name, windows)?;
     if !spec.partition_by.is_empty() || (!spec.order_by.is_empty() && !base.order_by.is_empty()) {
         return Err(SqlError::validation(
-            format!("A window that builds upon '{}' cannot say again what that says", name.value),
+            format!(
+                "A window that references window '{}' cannot specify PARTITION BY or override its ORDER BY",
+                name.value
+            ),
             name.span,
         ));
     }

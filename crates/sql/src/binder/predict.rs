@@ -1,4 +1,5 @@
-//! `ML_PREDICT(TABLE t, MODEL m, DESCRIPTOR(text), MAP['timeout', '1 min'])`: the columns of the table, and those that the model gives.
+//! Binds `ML_PREDICT(TABLE t, MODEL m, DESCRIPTOR(text), MAP['timeout', '1 min'])`. The result has the
+//! table's columns followed by the model's output columns.
 
 use sqlparser::ast::{self, FunctionArg, ObjectName, Spanned};
 use sqlparser::tokenizer::Span;
@@ -18,7 +19,10 @@ impl Binder<'_> {
     pub(super) fn predict(&mut self, args: &[FunctionArg], span: Span) -> Result<Plan, SqlError> {
         let given = arguments(FUNCTION, &["INPUT", "MODEL", "ARGS", "CONFIG"], args)?;
         let usage = || {
-            SqlError::validation(format!("{FUNCTION} takes TABLE t, MODEL m and DESCRIPTOR(column)"), span)
+            SqlError::validation(
+                format!("{FUNCTION} expects the arguments TABLE t, MODEL m and DESCRIPTOR(column)"),
+                span,
+            )
         };
         let (input, partition) = self.table_argument(given[0].ok_or_else(usage)?, None, FUNCTION)?;
         let model = self.ctx.models.find(&given[1].and_then(model_name).ok_or_else(usage)?)?;
@@ -26,10 +30,13 @@ impl Binder<'_> {
         let wrong =
             |what: String| SqlError::validation(format!("The column '{}' {what}", name.value), name.span);
         let text = input.schema.iter().position(|column| column.name == name.value);
-        let text = text.ok_or_else(|| wrong(format!("is not in the table of {FUNCTION}")))?;
+        let text = text.ok_or_else(|| wrong(format!("is not in the input table of {FUNCTION}")))?;
         let data_type = &input.schema[text].data_type;
         if !is_string(&data_type.kind) {
-            return Err(wrong(format!("is {data_type}, but model `{}` takes a STRING", model.name)));
+            return Err(wrong(format!(
+                "is of type {data_type}, but model `{}` expects a STRING",
+                model.name
+            )));
         }
         let asking = given[3]
             .map_or(Ok(self.ctx.models.asking), |config| configured(self.ctx.models.asking, config))?;
@@ -68,7 +75,9 @@ fn configured(mut asking: Asking, config: &ast::Expr) -> Result<Asking, SqlError
         .and_then(|elements| elements.iter().map(text).collect::<Option<Vec<_>>>());
     let texts = texts.filter(|texts| texts.len() % 2 == 0);
     let texts = texts.ok_or_else(|| {
-        wrong(format!("{FUNCTION} takes its options as MAP['key', 'value', …] of literals"))
+        wrong(format!(
+            "{FUNCTION} expects its options as MAP['key', 'value', …] with literal keys and values"
+        ))
     })?;
     for entry in texts.chunks_exact(2) {
         let (key, value) = (entry[0].as_str(), entry[1].as_str());
@@ -81,7 +90,7 @@ fn configured(mut asking: Asking, config: &ast::Expr) -> Result<Asking, SqlError
             }
             "timeout" => {
                 let time = parse_duration(value).ok().filter(|time| !time.is_zero());
-                (time.map(|time| asking.timeout = time), "a time, such as '30 s'".to_owned())
+                (time.map(|time| asking.timeout = time), "a duration, such as '30 s'".to_owned())
             }
             // Rows are always asked for together, and stay in order.
             "async" => (is_one_of(["true", "false"]), "'true' or 'false'".to_owned()),
@@ -90,11 +99,14 @@ fn configured(mut asking: Asking, config: &ast::Expr) -> Result<Asking, SqlError
             }
             _ => {
                 return Err(wrong(format!(
-                    "{FUNCTION} has no option '{key}'; it has async, max-concurrent-operations, output-mode and timeout"
+                    "Unknown {FUNCTION} option '{key}'; supported options are async, \
+                     max-concurrent-operations, output-mode and timeout"
                 )));
             }
         };
-        taken.ok_or_else(|| wrong(format!("'{key}' of {FUNCTION} is '{value}', not {expected}")))?;
+        taken.ok_or_else(|| {
+            wrong(format!("Invalid value '{value}' for {FUNCTION} option '{key}': expected {expected}"))
+        })?;
     }
     Ok(asking)
 }

@@ -1,4 +1,4 @@
-//! QUALIFY: a condition on what OVER tells of each row.
+//! Binds QUALIFY, which filters rows on the results of window functions.
 
 use std::ops::ControlFlow;
 
@@ -19,7 +19,7 @@ pub(super) fn item(condition: &Expr, items: &[Item]) -> Result<Item, SqlError> {
         });
         match (named.next(), named.next()) {
             (Some(_), Some(_)) => ControlFlow::Break(SqlError::validation(
-                format!("Column '{}' is ambiguous: the select list has it twice", name.value),
+                format!("Column '{}' is ambiguous: it appears more than once in the select list", name.value),
                 name.span,
             )),
             (Some(named), None) => {

@@ -1,7 +1,7 @@
-//! A query whose rows become records: its columns against the record's fields.
+//! Checks the columns of a query against the fields of the Rust record type that its rows are converted to.
 //!
-//! Invariant: what leaves here has exactly the record's columns, in its order and of its types, and no NULL where the
-//! record takes none but for values that a cast does not hold.
+//! Invariant: the resulting plan has exactly the record's columns, in the record's order and with its types.
+//! A non-nullable field receives NULL only when a value does not fit the target type of a cast.
 
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -31,7 +31,10 @@ pub(crate) fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan
         )
     };
     if let Some(extra) = plan.schema.iter().find(|c| record.iter().all(|f| f.name != c.name)) {
-        return Err(mismatch(format!("No field is called '{}'; add one, or do not select it.", extra.name)));
+        return Err(mismatch(format!(
+            "The record has no field named '{}'; add one, or do not select the column.",
+            extra.name
+        )));
     }
     let mut projection = Vec::new();
     for field in record {
@@ -39,22 +42,23 @@ pub(crate) fn to_record(plan: Plan, record: &[Field], span: Span) -> Result<Plan
         let Some(at) = found.next() else {
             let hint = suggestion(&field.name, plan.schema.iter().map(|c| c.name.as_str()))
                 .map_or(String::new(), |s| format!(" Did you mean '{s}'?"));
-            return Err(mismatch(format!("No column is called '{}'.{hint}", field.name)));
+            return Err(mismatch(format!("The query has no column named '{}'.{hint}", field.name)));
         };
         if found.next().is_some() {
-            return Err(mismatch(format!("Two columns are called '{}'; rename one with AS.", field.name)));
+            return Err(mismatch(format!("Two columns are named '{}'; rename one with AS.", field.name)));
         }
         let value = column(&plan.schema, at);
         let (from, to) = (value.data_type(), &field.data_type);
         if !is_implicit(&from.kind, &to.kind) {
             return Err(mismatch(format!(
-                "Column '{}' is {from}, which a field of {to} does not take.",
+                "Column '{}' is of type {from}, which cannot be assigned to a field of type {to}.",
                 field.name
             )));
         }
         if !takes_nulls_of(from, to) {
             return Err(mismatch(format!(
-                "Column '{}' is {from} and can be NULL where a field of {to} cannot; make it an Option, or use COALESCE.",
+                "Column '{}' of type {from} is nullable where the field of type {to} is not; make \
+                 the field an Option, or use COALESCE.",
                 field.name
             )));
         }

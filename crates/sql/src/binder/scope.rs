@@ -1,4 +1,4 @@
-//! Names in scope: the columns of the relations in FROM, under the relations' aliases.
+//! Name resolution: the columns of the relations in FROM, qualified by the relations' aliases.
 //!
 //! Invariant: names are case-sensitive, as in Flink.
 
@@ -21,7 +21,7 @@ pub(crate) struct Relation {
     pub(crate) len: usize,
 }
 
-/// The columns that an expression may name.
+/// The columns that an expression can reference.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Scope {
     pub(crate) schema: Schema,
@@ -66,7 +66,7 @@ impl Scope {
     pub(super) fn only(&self, name: &str, span: Span) -> Result<usize, SqlError> {
         match self.resolve(&[Ident::with_span(span, name)])? {
             (ScalarExpr::Column { index, .. }, _) => Ok(index),
-            _ => Err(SqlError::validation(format!("'{name}' is no column"), span)),
+            _ => Err(SqlError::validation(format!("'{name}' is not a column"), span)),
         }
     }
 
@@ -101,7 +101,7 @@ impl Scope {
             if let Some(index) = found.next() {
                 if found.next().is_some() {
                     return Err(SqlError::validation(
-                        format!("Column '{}' is ambiguous; qualify it with a table's name", names[qualifier]),
+                        format!("Column '{}' is ambiguous; qualify it with a table name", names[qualifier]),
                         span,
                     ));
                 }
@@ -148,7 +148,8 @@ impl Scope {
                     (Some(_), Some(_)) => {
                         let span = Span::union_iter(parts.iter().map(|part| part.span));
                         let message = format!(
-                            "Column '{}' is ambiguous: several rows have such a field; name the column of the row before it",
+                            "Column '{}' is ambiguous: several ROW columns have a field of that \
+                             name; qualify it with the name of the ROW column",
                             path[0]
                         );
                         return Some(Err(SqlError::validation(message, span)));

@@ -1,7 +1,7 @@
-//! One SELECT: WHERE, GROUP BY, HAVING, the select list, DISTINCT.
+//! Binds a single SELECT: WHERE, GROUP BY, HAVING, the select list and DISTINCT.
 //!
-//! Aggregates and grouping expressions are found by their meaning, not their text: they are bound, and their places in
-//! the select list and in HAVING are taken by names that no user can write.
+//! Aggregates and grouping expressions are matched by their bound form, not by their text. In the select list
+//! and in HAVING they are replaced by internal names that users cannot write.
 
 use std::ops::ControlFlow;
 
@@ -247,7 +247,7 @@ impl Binder<'_> {
     }
 }
 
-/// Puts names in the place of grouping expressions and aggregates, outermost first.
+/// Replaces grouping expressions and aggregates with internal column names, outermost first.
 struct Substitution<'a, 'b> {
     binder: &'a Binder<'b>,
     scope: &'a Scope,

@@ -1,6 +1,6 @@
-//! UNION, INTERSECT and EXCEPT.
+//! Binds the set operations UNION, INTERSECT and EXCEPT.
 //!
-//! Invariant: NULLs are equal here, as in GROUP BY, which finds the equal rows of both sides.
+//! Invariant: NULLs compare equal, as in GROUP BY, which is used to match the rows of the two inputs.
 
 use sqlparser::ast::{SetExpr, SetOperator, SetQuantifier};
 use sqlparser::tokenizer::Span;

@@ -1,7 +1,8 @@
-//! `SELECT /*+ STATE_TTL('orders' = '1 d', …) */`: how long joins and aggregations of this SELECT keep what they hold of a relation.
+//! Binds the hint `SELECT /*+ STATE_TTL('orders' = '1 d', …) */`, which sets the state TTL per input for the
+//! joins and aggregations of that SELECT.
 //!
-//! As in Flink a relation goes by its alias, or by the name of its table or view, and only where it is an input itself: the result of a join has no
-//! name, and a subquery has hints of its own.
+//! As in Flink, a relation is identified by its alias or by the name of its table or view, and only where it
+//! is a direct input: the result of a join has no name, and a subquery has its own hints.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::error::SqlError;
 use crate::parser::{is_word, tokenize};
 use crate::plan::{Node, Plan};
 
-/// The hints of one SELECT.
+/// The `STATE_TTL` hints of one SELECT.
 pub(super) struct StateTtl {
     hints: Vec<Hint>,
     span: Span,

@@ -1,6 +1,7 @@
-//! Subqueries in conditions and values: EXISTS, IN, and those that stand for a single value. Each becomes a join.
+//! Rewrites EXISTS, IN and scalar subqueries to joins.
 //!
-//! A condition of WHERE that is one as a whole is a semi join, or an anti join. Elsewhere a subquery becomes a column, whose name no user can write.
+//! A subquery that forms a whole conjunct of WHERE becomes a semi join or an anti join. Any other subquery
+//! becomes a column with an internal name that users cannot write.
 
 use std::ops::ControlFlow;
 
@@ -18,7 +19,7 @@ use crate::plan::correlated::{Free, attached, equalities, free, has_one_row, is_
 use crate::plan::spec::JoinKind;
 use crate::plan::{Node, Plan, all_columns, column};
 
-/// A subquery that stands for a value.
+/// A subquery in an expression.
 #[derive(Debug, Clone)]
 pub(super) enum Subquery {
     Scalar(Box<Query>),
@@ -26,7 +27,7 @@ pub(super) enum Subquery {
     In(Box<Expr>, Box<Query>),
 }
 
-/// What names a held subquery in the expression that it was in.
+/// Internal name that stands in for an extracted subquery in its expression.
 const NAME: &str = "$sub";
 
 pub(super) fn is_held(name: &str) -> bool {
@@ -117,7 +118,7 @@ fn quantified(expr: &Expr, only_true: bool) -> Option<Expr> {
     Some(Expr::Nested(Box::new(compared)))
 }
 
-/// Puts what is compared in the place of `$x` and `$q`.
+/// Substitutes the operands of a comparison for the placeholders `$x` and `$q`.
 struct Operands<'a> {
     left: &'a Expr,
     query: &'a Query,
@@ -273,7 +274,8 @@ impl Binder<'_> {
         // Behind the columns of the query are those that only its conditions need.
         let columns = right.schema.iter().take_while(|column| !column.name.starts_with("$outer")).count();
         if values.len() != columns {
-            let message = format!("IN compares {} values with a subquery of {columns} columns", values.len());
+            let message =
+                format!("IN compares {} values with a subquery that returns {columns} columns", values.len());
             return Err(SqlError::validation(message, span));
         }
         let pair = |(at, value): (usize, &Expr)| Ok((self.scalar(value, scope)?, column(&right.schema, at)));
@@ -317,8 +319,7 @@ impl Binder<'_> {
         let Free { plan: right, on, empty } = self.inner(query, scope)?;
         let columns = right.schema.iter().take_while(|column| !column.name.starts_with("$outer")).count();
         if columns != 1 {
-            let message =
-                format!("A subquery that stands for a value must have one column, but this has {columns}");
+            let message = format!("A scalar subquery must return one column, but this one returns {columns}");
             return Err(SqlError::validation(message, span));
         }
         let is_single = empty.is_some() || (on.is_empty() && has_one_row(&right));

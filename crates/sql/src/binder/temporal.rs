@@ -1,8 +1,8 @@
-//! `JOIN t FOR SYSTEM_TIME AS OF left.time`: by event time with the versions of a table, by processing time with a table that is
-//! looked up.
+//! Binds `JOIN t FOR SYSTEM_TIME AS OF left.time`: a temporal join with a versioned table in event time, or a
+//! lookup join in processing time.
 //!
-//! Invariant: what leaves here has an equality for each column of the versions' key, and its right side is no time attribute
-//! any more.
+//! Invariant: a bound temporal join has an equality condition on each key column of the versioned table, and
+//! the columns of its right input are no longer time attributes.
 
 use sqlparser::ast::{self, Spanned, TableFactor, TableVersion};
 use sqlparser::tokenizer::Span;
@@ -97,7 +97,10 @@ impl Binder<'_> {
                 Ok(index)
             }
             _ => Err(wrong(
-                &format!("; {expr} is none: declare WATERMARK FOR it, or a column AS PROCTIME()"),
+                &format!(
+                    "; {expr} is not a time attribute: declare WATERMARK FOR it, or declare a column AS \
+                 PROCTIME()"
+                ),
                 expr.span(),
             )),
         }
@@ -154,7 +157,8 @@ fn check_lookup(
 ) -> Result<(), SqlError> {
     let Some(table) = projected_table(right) else {
         return Err(SqlError::unsupported(
-            "A processing-time temporal join with anything but a table, its columns and a selection of its rows",
+            "A processing-time temporal join whose right input is not a table with an optional \
+             projection and filter",
             place.0,
         ));
     };
@@ -165,7 +169,7 @@ fn check_lookup(
         };
         let (name, can) = (table.name(), lookup_sources());
         return Err(SqlError::unsupported(
-            format!("A lookup join with {kind} (table '{name}'; tables of {can} can be looked up in)"),
+            format!("A lookup join with {kind} (table '{name}'; lookups are supported for {can})"),
             place.0,
         ));
     }
@@ -211,8 +215,9 @@ fn versioned(
     };
     let Some(right_time) = right.schema.iter().position(|c| c.rowtime) else {
         return wrong(
-            "Event-Time Temporal Table Join requires both primary key and row time attribute in versioned table, but no row \
-             time attribute can be found; declare WATERMARK FOR the column that tells when a version began"
+            "Event-Time Temporal Table Join requires both primary key and row time attribute in \
+             versioned table, but no row time attribute can be found; declare WATERMARK FOR the \
+             column that holds the start time of each version"
                 .to_owned(),
             place.0,
         );
@@ -228,8 +233,9 @@ fn versioned(
         return wrong(message, place.0);
     }
     if hides_versions(&optimized) {
-        let message = "Filter is not allowed for right changelog input of event time temporal join, it will corrupt the versioning \
-                       of data. Please consider removing the filter before joining; a condition in ON or WHERE is one after it";
+        let message = "Filter is not allowed for right changelog input of event time temporal join, it will \
+         corrupt the versioning of data. Please consider removing the filter before joining; a \
+         condition in ON or WHERE is applied after the join";
         return wrong(message.to_owned(), place.0);
     }
     let (equal, _) = equalities(&condition, left.schema.len());

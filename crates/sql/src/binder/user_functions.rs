@@ -1,7 +1,8 @@
-//! Functions of users where they are no plain expressions: in FROM, and over groups.
+//! Binds user-defined table functions and aggregate functions.
 //!
-//! `FROM a, LATERAL TABLE(f(a.x))` takes apart the array of rows that `f` gives, as UNNEST does. An aggregate `f(x)` is written as
-//! `$group.f(ARRAY_AGG(ROW(x)))`: so it takes part in whatever ARRAY_AGG does, such as windows and rows that are taken back.
+//! `FROM a, LATERAL TABLE(f(a.x))` unnests the array of rows that `f` returns. An aggregate call `f(x)` is
+//! rewritten to `$group.f(ARRAY_AGG(ROW(x)))`, so it works wherever ARRAY_AGG does, including windows and
+//! retractions.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -28,10 +29,10 @@ pub(super) fn unknown_function(name: &str, span: Span) -> SqlError {
     SqlError::validation(format!("No match found for function signature {name}"), span)
 }
 
-/// Marks a call whose group is collected.
+/// Qualifier that marks an aggregate UDF call whose arguments are collected with ARRAY_AGG.
 const GROUP: &str = "$group";
 
-/// The call of a user's function in FROM, and the names that it gets.
+/// A call of a user-defined table function in FROM, with its alias.
 pub(super) type TableCall<'a> = (Arc<UserFunction>, &'a ast::Function, Option<&'a TableAlias>);
 
 impl Binder<'_> {
@@ -63,7 +64,7 @@ impl Binder<'_> {
     /// Why a function cannot stand in FROM.
     pub(super) fn no_table_function(&self, name: &ObjectName) -> SqlError {
         match self.is_function(name) {
-            Ok(true) => SqlError::validation(format!("{name} is no table function"), name.span()),
+            Ok(true) => SqlError::validation(format!("{name} is not a table function"), name.span()),
             Ok(false) => unknown_function(&name.to_string(), name.span()),
             Err(error) => error,
         }
@@ -78,7 +79,7 @@ impl Binder<'_> {
     ) -> Result<(Plan, Scope), SqlError> {
         let (name, span) = (function.name.to_string(), function.name.span());
         if known.shape != Shape::Table {
-            return Err(SqlError::validation(format!("{name} is no table function"), span));
+            return Err(SqlError::validation(format!("{name} is not a table function"), span));
         }
         let FunctionArguments::List(list) = &function.args else {
             return Err(SqlError::unsupported(format!("`{function}` in FROM"), span));

@@ -1,6 +1,7 @@
-//! `JOIN … USING (a, b)` and `NATURAL JOIN`: columns of the same name are one.
+//! Binds `JOIN … USING (a, b)` and `NATURAL JOIN`, which merge columns of the same name.
 //!
-//! As in the standard, `*` gives these columns once and first; under the name of its relation each can still be had.
+//! As in the SQL standard, `*` lists the merged columns first, and once. Each input's column remains
+//! accessible by its qualified name.
 
 use sqlparser::ast::TableFactor;
 use sqlparser::tokenizer::Span;

@@ -1,4 +1,4 @@
-//! Window table-valued functions: TUMBLE, HOP, CUMULATE, SESSION.
+//! Binds the window table-valued functions TUMBLE, HOP, CUMULATE and SESSION.
 
 use std::collections::BTreeMap;
 
@@ -77,11 +77,14 @@ impl Binder<'_> {
         let mut keys = Vec::new();
         for key in &partition {
             if !matches!(kind, WindowKind::Session { .. }) {
-                return Err(SqlError::validation("PARTITION BY is only for SESSION windows", key.span()));
+                return Err(SqlError::validation(
+                    "PARTITION BY is only allowed for SESSION windows",
+                    key.span(),
+                ));
             }
             match self.scalar(key, &scope)? {
                 ScalarExpr::Column { index, .. } => keys.push(index),
-                _ => return Err(SqlError::validation("PARTITION BY takes columns", key.span())),
+                _ => return Err(SqlError::validation("PARTITION BY expects column names", key.span())),
             }
         }
         Ok(with_window(input, time, kind, keys))
@@ -90,13 +93,13 @@ impl Binder<'_> {
     fn time_column(&self, arg: &ast::Expr, scope: &Scope, function: &str) -> Result<usize, SqlError> {
         let Some(name) = descriptor(arg) else {
             return Err(SqlError::validation(
-                format!("{function} takes its time column as DESCRIPTOR(column)"),
+                format!("{function} expects the time column as DESCRIPTOR(column)"),
                 arg.span(),
             ));
         };
         let (found, _) = scope.resolve(std::slice::from_ref(name))?;
         let ScalarExpr::Column { index, .. } = found else {
-            return Err(SqlError::validation("DESCRIPTOR takes a column", name.span));
+            return Err(SqlError::validation("DESCRIPTOR expects a column name", name.span));
         };
         self.check_time(scope, index, function, name.span)?;
         Ok(index)
@@ -191,10 +194,7 @@ impl Binder<'_> {
                 Ok(value.as_primitive::<Int64Type>().value(0))
             }
             other => Err(SqlError::validation(
-                format!(
-                    "{parameter} must be a constant INTERVAL of days to seconds, but it is {}",
-                    other.data_type()
-                ),
+                format!("{parameter} must be a constant day-time INTERVAL, but it is {}", other.data_type()),
                 expr.span(),
             )),
         }

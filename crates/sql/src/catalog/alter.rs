@@ -1,4 +1,4 @@
-//! `ALTER TABLE` and `ALTER VIEW`: options, names, columns, keys and watermarks.
+//! Executes `ALTER TABLE` and `ALTER VIEW`: changes to options, names, columns, keys and watermarks.
 
 use sqlparser::ast::{Ident, ObjectName, Spanned as _};
 use streamkeeper_types::schema::Field;
@@ -27,7 +27,8 @@ impl Catalog {
                 return Ok(());
             }
             let message = format!(
-                "table `{path}` does not exist or is temporary; ALTER TABLE changes permanent tables"
+                "table `{path}` does not exist or is temporary; ALTER TABLE applies only to \
+                 permanent tables"
             );
             return Err(SqlError::catalog(message).at(name.span()));
         }
@@ -67,10 +68,10 @@ impl Catalog {
                 view.schema = schema;
                 Ok(())
             }
-            AlterView::RenameTo(_) if is_temporary => {
-                Err(SqlError::catalog(format!("`{path}` is temporary; drop and create it instead"))
-                    .at(name.span()))
-            }
+            AlterView::RenameTo(_) if is_temporary => Err(SqlError::catalog(format!(
+                "`{path}` is temporary and cannot be altered; drop and recreate it instead"
+            ))
+            .at(name.span())),
             AlterView::RenameTo(new) => self.rename(name, new),
         }
     }
@@ -83,7 +84,7 @@ impl Catalog {
             new_path = path.parent().object(new_path.object);
         }
         if new_path.parent() != path.parent() {
-            let message = format!("`{path}` cannot move to another database");
+            let message = format!("`{path}` cannot be moved to another database");
             return Err(SqlError::catalog(message).at(new.span()));
         }
         let Some(database) = self.database_mut(&path.parent()) else { return Ok(()) };
@@ -105,7 +106,10 @@ fn change(table: &mut CatalogTable, operation: &AlterTable, name: &ObjectName) -
         AlterTable::Set(options) => set_options(&mut table.options, options),
         AlterTable::Reset(keys) => {
             if keys.iter().any(|key| key == "connector") {
-                return Err(SqlError::validation("ALTER TABLE RESET cannot take away 'connector'", span));
+                return Err(SqlError::validation(
+                    "ALTER TABLE RESET cannot remove the 'connector' option",
+                    span,
+                ));
             }
             table.options.retain(|(key, _)| !keys.contains(key));
         }

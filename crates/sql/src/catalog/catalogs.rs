@@ -1,6 +1,6 @@
-//! The catalogs of a session: which there are, and which is the current one.
+//! Manages the catalogs of a session and tracks the current one.
 //!
-//! Invariant: there is always `default_catalog`, and the current one.
+//! Invariant: `default_catalog` and the current catalog always exist.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -48,7 +48,7 @@ impl ObjectPath {
     }
 }
 
-/// One catalog.
+/// A registered catalog.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) comment: Option<String>,
@@ -122,7 +122,7 @@ impl Catalog {
         match parts(name)?.as_slice() {
             [catalog] => Ok((catalog.clone(), self.entry(catalog, name.span())?)),
             _ => Err(SqlError::validation(
-                format!("the name of a catalog has one part, unlike {name}"),
+                format!("invalid catalog name {name}: a catalog name must be a single identifier"),
                 name.span(),
             )),
         }
@@ -164,7 +164,7 @@ impl Catalog {
         }
         let kind = |options: &[(String, String)]| options.iter().find(|(key, _)| key == "type").cloned();
         if name.value == DEFAULT_CATALOG || kind(&options) != kind(&old.options) {
-            let message = format!("neither `{DEFAULT_CATALOG}` nor the 'type' of a catalog can be changed");
+            let message = format!("cannot alter `{DEFAULT_CATALOG}`, or change the 'type' of a catalog");
             return Err(SqlError::catalog(message).at(name.span));
         }
         let mut new = Entry::open(name, comment, options, base_dir)?;
@@ -197,7 +197,7 @@ impl Catalog {
             return refused("cannot be dropped");
         }
         if name == self.current.catalog {
-            return refused("is the current one; USE CATALOG another before you drop it");
+            return refused("is the current catalog; switch to another with USE CATALOG before dropping it");
         }
         self.catalogs.remove(&name);
         self.temporary.retain(|path, _| path.catalog != name);

@@ -1,4 +1,4 @@
-//! The databases of a catalog.
+//! Creates, alters, drops and lists the databases of a catalog.
 
 use std::collections::BTreeMap;
 
@@ -137,7 +137,7 @@ impl Catalog {
         let refused =
             |why: &str| Err(SqlError::catalog(format!("database `{}` {why}", path.database)).at(span));
         if path == self.current {
-            return refused("is the current one; USE another before you drop it");
+            return refused("is the current database; switch to another with USE before dropping it");
         }
         if let Some(external) = self.external(&path.catalog) {
             // As in Flink, CASCADE deletes no table's files.
@@ -160,7 +160,7 @@ impl Catalog {
             [database] => (self.current.catalog.clone(), database.clone()),
             [catalog, database] => (catalog.clone(), database.clone()),
             _ => {
-                let message = format!("the name {name} must be database or catalog.database");
+                let message = format!("invalid name {name}: expected database or catalog.database");
                 return Err(SqlError::validation(message, name.span()));
             }
         };

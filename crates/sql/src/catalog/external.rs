@@ -1,6 +1,6 @@
-//! Catalogs that somebody else keeps: their tables as those of a session, and statements as changes there.
+//! External catalogs: exposes their tables to a session, and forwards DDL statements to them.
 //!
-//! Invariant: a statement sees each table as it was when it first looked at it.
+//! Invariant: within one statement, each table keeps the definition that it had when it was first read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +18,7 @@ use super::{
 use crate::error::SqlError;
 use crate::parser::AlterTable;
 
-/// What becomes of a statement that changes a catalog which somebody else keeps.
+/// How a session handles DDL statements that modify an external catalog.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ExternalChanges {
     /// It is done at once, as in Flink.
@@ -32,7 +32,7 @@ pub enum ExternalChanges {
 
 type Seen = BTreeMap<ObjectPath, Option<CatalogTable>>;
 
-/// Such a catalog.
+/// An external catalog, with the tables that the current statement has read from it.
 #[derive(Clone)]
 pub(super) struct External {
     name: String,
@@ -103,7 +103,8 @@ impl External {
             ExternalChanges::Made => self.ask(span, |catalog| catalog.change(database, change)),
             ExternalChanges::Skipped => Ok(()),
             ExternalChanges::Refused => Err(self.wrong(
-                "this statement would change it at once, and here a script is only planned: execute the statement with `streamkeeper sql`",
+                "this statement would modify the catalog immediately, but the script is only being \
+                 planned: execute the statement with `streamkeeper sql`",
                 span,
             )),
         }
@@ -117,7 +118,7 @@ impl External {
         span: Span,
     ) -> Result<Created> {
         let CatalogObject::Table(table) = object else {
-            return Err(self.wrong("it keeps no views: use CREATE TEMPORARY VIEW", span));
+            return Err(self.wrong("views are not supported: use CREATE TEMPORARY VIEW", span));
         };
         if how != ExternalChanges::Skipped && self.has_table(path, span)? {
             let message = format!("the table `{path}` already exists; drop it first, or use IF NOT EXISTS");
@@ -128,8 +129,8 @@ impl External {
             };
         }
         let table = to_external(table).ok_or_else(|| {
-            let why = "it keeps no watermarks, buckets, computed or metadata columns: make the table without them, and have them in \
-                       CREATE TEMPORARY TABLE … (…) LIKE that one";
+            let why = "watermarks, buckets, computed columns and metadata columns cannot be stored: create the \
+             table without them, and add them with CREATE TEMPORARY TABLE … (…) LIKE that table";
             self.wrong(why, span)
         })?;
         self.change(how, &path.database, Change::CreateTable { name: &path.object, table: &table }, span)?;
@@ -156,11 +157,16 @@ impl External {
             return Ok(false);
         }
         let name = &path.object;
-        let change = match operation {
-            AlterTable::Set(set) => Change::AlterOptions { name, set, reset: &[] },
-            AlterTable::Reset(reset) => Change::AlterOptions { name, set: &[], reset },
-            _ => return Err(self.wrong("ALTER TABLE can only SET and RESET options there: change names and columns with another program", span)),
-        };
+        let change =
+            match operation {
+                AlterTable::Set(set) => Change::AlterOptions { name, set, reset: &[] },
+                AlterTable::Reset(reset) => Change::AlterOptions { name, set: &[], reset },
+                _ => return Err(self.wrong(
+                    "ALTER TABLE supports only SET and RESET of options: use another tool to rename tables \
+             or change columns",
+                    span,
+                )),
+            };
         self.change(how, &path.database, change, span).map(|()| true)
     }
 }

@@ -1,7 +1,8 @@
-//! A permanent table or view. What a catalog outside of the session keeps is read when somebody looks at it: a cluster has thousands of tables,
-//! and a statement names a few.
+//! A lazily parsed catalog entry for a permanent table or view. Definitions that are stored outside the
+//! session are parsed on first access, because a cluster can have thousands of tables and a statement
+//! references only a few.
 //!
-//! Invariant: what nobody has changed here is given back as it was told.
+//! Invariant: a definition that the session has not modified is returned exactly as it was loaded.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -28,7 +29,7 @@ impl Definition {
     }
 }
 
-/// What a definition makes.
+/// The catalog object that results from parsing a definition.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Defined {
     pub(crate) object: CatalogObject,
@@ -38,12 +39,12 @@ pub(crate) struct Defined {
     pub(crate) uses: Vec<ObjectPath>,
 }
 
-/// Reads definitions.
+/// Parses stored definitions into catalog objects.
 pub(crate) trait Define: Send + Sync {
     fn define(&self, catalog: &Catalog, path: &ObjectPath, definition: &Definition) -> Result<Defined>;
 }
 
-/// As it was told.
+/// A definition as it was loaded, with its parser.
 #[derive(Clone)]
 struct Told {
     definition: Definition,
@@ -62,7 +63,7 @@ impl PartialEq for Told {
     }
 }
 
-/// The table or view.
+/// A permanent table or view whose definition is parsed on first access.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Kept {
     /// `None`: it was made or changed here.
@@ -75,7 +76,7 @@ thread_local! {
     static READING: RefCell<Vec<ObjectPath>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Reads an object until this is dropped, also by a panic.
+/// Marks an object as being parsed on this thread until dropped, so that cyclic views are detected.
 struct Reading;
 
 impl Reading {

@@ -1,4 +1,5 @@
-//! `CREATE TABLE … LIKE base (…)`: what is taken from the base table, and what the new table may replace.
+//! Implements `CREATE TABLE … LIKE base (…)`: which parts are inherited from the base table, and which of
+//! them the new table may override.
 
 use sqlparser::ast::Spanned as _;
 use sqlparser::tokenizer::Span;

@@ -1,6 +1,7 @@
-//! Materialized tables in the catalog: a table with the query that fills it.
+//! Stores materialized tables in the catalog: a table together with its defining query.
 //!
-//! Invariant: it is in `default_catalog`, and nothing but its own statements changes or drops it, since a job belongs to it.
+//! Invariant: a materialized table is always in `default_catalog`. Because it owns a job, only the
+//! MATERIALIZED TABLE statements can alter or drop it.
 
 use std::fmt::Write as _;
 
@@ -11,16 +12,17 @@ use super::{Catalog, CatalogObject, CatalogTable, DEFAULT_CATALOG, DatabasePath,
 use crate::error::SqlError;
 use crate::parser::{Drop, to_sql};
 
-/// The connector by which jobs read one.
+/// Name of the connector through which jobs read a materialized table.
 pub(crate) const CONNECTOR: &str = "materialized";
 
-/// The option that says which columns tell its rows apart though they are no primary key, counted from 1.
+/// Option that lists the 1-based positions of the columns that identify a row but are not declared as a
+/// primary key.
 pub(crate) const KEY: &str = "key";
 
-/// The option that says what relative paths of its query are relative to.
+/// Option that holds the base directory for relative paths in the query.
 pub(crate) const DIRECTORY: &str = "directory";
 
-/// What makes a table a materialized one.
+/// The defining query and the settings of a materialized table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Materialized {
     /// What its rows are.
@@ -101,7 +103,7 @@ impl Catalog {
                 Ok((path, table.clone(), how.clone()))
             }
             other => {
-                Err(SqlError::catalog(format!("`{path}` is a {}, and no materialized table", other.kind()))
+                Err(SqlError::catalog(format!("`{path}` is a {}, not a materialized table", other.kind()))
                     .at(name.span()))
             }
         }
@@ -112,7 +114,8 @@ impl Catalog {
         let path = self.path(name)?;
         if path.catalog != DEFAULT_CATALOG {
             let message = format!(
-                "a materialized table is kept by the cluster, so its name begins with {DEFAULT_CATALOG}"
+                "a materialized table is maintained by the cluster, so it must be in the catalog \
+                 {DEFAULT_CATALOG}"
             );
             return Err(SqlError::validation(message, name.span()));
         }
@@ -156,7 +159,7 @@ impl Catalog {
     }
 }
 
-/// The columns of a table, and what tells its rows apart.
+/// The columns and the key of a materialized table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shape {
     /// In their order.

@@ -1,17 +1,19 @@
-//! The catalogs of a session with their databases, tables and views, and its temporary ones.
+//! The catalogs of a session, with their databases, tables and views, and the session's temporary objects.
 //!
-//! - `mod`: names of tables and views, creating and dropping them;
-//! - `catalogs`, `databases`: what they are in; `external`: catalogs that somebody else keeps;
-//! - `table`: a table and what makes it valid;
-//! - `like`: `CREATE TABLE … LIKE`; `materialized`: tables with the query that fills them;
+//! - `mod`: resolves, creates and drops tables and views;
+//! - `catalogs`, `databases`: catalogs and databases; `external`: external catalogs;
+//! - `table`: table definitions and their validation;
+//! - `like`: `CREATE TABLE … LIKE`; `materialized`: materialized tables;
 //! - `alter`: `ALTER TABLE` and `ALTER VIEW`;
-//! - `show`: `SHOW CREATE …` and `DESCRIBE`, as Flink prints them;
-//! - `permanent`: what a cluster keeps of `default_catalog`; `kept`: one table or view, which is read when it is needed;
-//! - `temporary`: what programs register, not statements.
+//! - `show`: `SHOW CREATE …` and `DESCRIBE`, in Flink's format;
+//! - `permanent`: the part of `default_catalog` that a cluster persists; `kept`: a lazily parsed table or
+//!   view;
+//! - `temporary`: objects that are registered through the API instead of by statements.
 //!
-//! Invariant: every table in the catalog is valid as far as its declared types tell. The types of computed columns come
-//! from the binder: it takes [`Catalog::resolve_table`], sets them ([`CatalogTable::set_type`]), asks
-//! [`CatalogTable::check_watermark`] and adds the table with [`Catalog::add_table`].
+//! Invariant: every table in the catalog is valid with respect to its declared types. The types of computed
+//! columns come from the binder: it calls [`Catalog::resolve_table`], sets the types
+//! ([`CatalogTable::set_type`]), calls [`CatalogTable::check_watermark`] and adds the table with
+//! [`Catalog::add_table`].
 mod alter;
 mod catalogs;
 mod databases;
@@ -47,12 +49,12 @@ use crate::parser::{CreateTable, CreateView, Drop, DropKind};
 pub use show::DescribeRow;
 pub use table::{CatalogTable, Column, ColumnSource, UniqueKey};
 
-/// The catalog that every session has, and begins in.
+/// The built-in catalog, which is the current one when a session starts.
 pub const DEFAULT_CATALOG: &str = "default_catalog";
-/// The database a session begins in.
+/// The current database when a session starts.
 pub const DEFAULT_DATABASE: &str = "default_database";
 
-/// What a name ends with that is more likely a file's than a table's.
+/// Name suffixes that suggest a file rather than a table.
 const FILES: &[&str] = &["csv", "tsv", "txt", "json", "jsonl", "ndjson", "gz"];
 
 type Result<T> = std::result::Result<T, SqlError>;
@@ -101,7 +103,7 @@ pub struct CatalogView {
     pub schema: Option<Vec<Field>>,
 }
 
-/// What a name can stand for.
+/// A table or view in a catalog.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "a catalog has few objects")]
 pub enum CatalogObject {
@@ -111,7 +113,7 @@ pub enum CatalogObject {
     View(CatalogView),
 }
 
-/// What has become of a CREATE.
+/// The outcome of a CREATE statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Created {
     /// The object is there now.
@@ -179,8 +181,9 @@ impl Catalog {
             [database, object] => (&current.catalog, database, object),
             [catalog, database, object] => (catalog, database, object),
             _ => {
-                let message =
-                    format!("the name {name} must be object, database.object or catalog.database.object");
+                let message = format!(
+                    "invalid name {name}: expected object, database.object or catalog.database.object"
+                );
                 return Err(SqlError::validation(message, name.span()));
             }
         };
@@ -247,7 +250,7 @@ impl Catalog {
         let hint = match similar {
             Some((name, _)) => format!("; names are case-sensitive: did you mean `{name}`?"),
             None if FILES.contains(&wanted.as_str()) => {
-                format!("; a file stands in quotes: '{}.{}'", path.database, path.object)
+                format!("; to read a file, quote its path: '{}.{}'", path.database, path.object)
             }
             None => String::new(),
         };
@@ -430,5 +433,5 @@ impl Catalog {
 fn parts(name: &ObjectName) -> Result<Vec<String>> {
     let part = |part: &sqlparser::ast::ObjectNamePart| part.as_ident().map(|ident| ident.value.clone());
     let parts: Option<Vec<String>> = name.0.iter().map(part).collect();
-    parts.ok_or_else(|| SqlError::validation(format!("{name} is not a name"), name.span()))
+    parts.ok_or_else(|| SqlError::validation(format!("{name} is not a valid identifier"), name.span()))
 }

@@ -1,4 +1,5 @@
-//! What a cluster keeps of `default_catalog`: the permanent tables and views, and the databases.
+//! Loads and exports the part of `default_catalog` that a cluster persists: databases, and permanent tables
+//! and views.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

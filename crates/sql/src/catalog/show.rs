@@ -1,4 +1,4 @@
-//! `SHOW CREATE TABLE`, `SHOW CREATE VIEW` and `DESCRIBE`, in Flink's text.
+//! Formats the output of `SHOW CREATE TABLE`, `SHOW CREATE VIEW` and `DESCRIBE` as Flink does.
 
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
@@ -10,7 +10,8 @@ use super::table::{CatalogTable, Column, ColumnSource};
 use super::{CatalogView, ObjectPath};
 use crate::parser::{quote, to_sql};
 
-/// A row of `DESCRIBE`; all but the last are Flink's columns in order, and `comment` is one only if any column has one.
+/// A row of `DESCRIBE`. The fields are Flink's columns, in order; the `comment` column is shown only if some
+/// column has a comment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescribeRow {
     /// `name`.
@@ -59,7 +60,7 @@ fn expression(expr: &Expr) -> String {
     to_sql(&expr)
 }
 
-/// How types are written.
+/// Whether type names are printed in their long or short form.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     /// As `SHOW CREATE TABLE` prints them.

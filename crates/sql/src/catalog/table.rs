@@ -1,4 +1,4 @@
-//! A table: columns, watermark, primary key, options; and Flink's rules for a valid one.
+//! Table definitions (columns, watermark, primary key, options), validated by Flink's rules.
 
 use std::collections::HashSet;
 
@@ -50,7 +50,7 @@ pub struct UniqueKey {
     pub columns: Vec<String>,
 }
 
-/// A table as the catalog keeps it.
+/// A table definition in the catalog.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct CatalogTable {
     /// Its columns, in order.
@@ -171,14 +171,14 @@ impl CatalogTable {
     pub(super) fn set_primary_key(&mut self, key: &PrimaryKey) -> Result<()> {
         let span = key.columns.first().map_or(Span::empty(), |c| c.span);
         if key.enforced {
-            let message = "a PRIMARY KEY must be NOT ENFORCED: the data is not ours, so nothing can check it; write \
-                           PRIMARY KEY (…) NOT ENFORCED";
+            let message = "a PRIMARY KEY must be NOT ENFORCED, because Streamkeeper does not own the data and \
+             cannot check it; write PRIMARY KEY (…) NOT ENFORCED";
             return Err(SqlError::validation(message, span));
         }
         let mut seen = HashSet::new();
         for name in &key.columns {
             if !seen.insert(&name.value) {
-                let message = format!("column `{}` is in the primary key twice", name.value);
+                let message = format!("column `{}` appears twice in the primary key", name.value);
                 return Err(SqlError::validation(message, name.span));
             }
             let Some(column) = self.columns.iter_mut().find(|c| c.name == name.value) else {
@@ -187,7 +187,8 @@ impl CatalogTable {
             };
             if column.source != ColumnSource::Physical {
                 let message = format!(
-                    "primary key column `{}` is not physical; only columns of the record can be in it",
+                    "primary key column `{}` is not physical; a primary key cannot contain computed \
+                     or metadata columns",
                     name.value
                 );
                 return Err(SqlError::validation(message, name.span));

@@ -1,4 +1,5 @@
-//! Tables and views that a program registers: temporary, in the current database, under a name that is taken as it is.
+//! Registers temporary tables and views through the API. They are created in the current database, and their
+//! names are used verbatim, without parsing.
 
 use sqlparser::ast::{Ident, ObjectName, Query};
 use streamkeeper_types::schema::Field;

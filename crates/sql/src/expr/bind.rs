@@ -1,7 +1,8 @@
-//! From the parser's expressions to bound ones: names are resolved through a [`Scope`], operators and functions become
-//! calls, literals get Flink's types.
+//! Binds parsed expressions: resolves names through a [`Scope`], turns operators and functions into calls,
+//! and gives literals Flink's types.
 //!
-//! Invariant: what Flink SQL does not have, or this engine not yet, is refused with the construct's name and place.
+//! Invariant: a construct that is invalid in Flink SQL, or not supported yet, is rejected with its name and
+//! source location.
 
 mod interval;
 mod json;
@@ -24,7 +25,7 @@ use crate::error::SqlError;
 use crate::parser;
 use crate::planning::spend;
 
-/// What names mean.
+/// Resolves the names in an expression.
 pub trait Scope {
     /// The expression of a (qualified) name, and how many of `parts` it took; the rest are fields of rows.
     ///
@@ -233,7 +234,9 @@ impl Binder<'_> {
                 AccessExpr::Subscript(Subscript::Index { index }) => {
                     build("ITEM", vec![expr, self.bind(index)?], span)?
                 }
-                other => return Err(SqlError::unsupported(format!("the access `{other}`"), span)),
+                other => {
+                    return Err(SqlError::unsupported(format!("the field or element access `{other}`"), span));
+                }
             };
         }
         Ok(expr)
@@ -287,7 +290,10 @@ impl Binder<'_> {
     fn overlaps(&self, left: &Ast, right: &Ast, span: Span) -> Result<ScalarExpr, SqlError> {
         let ends = |pair: &Ast| -> Result<[ScalarExpr; 2], SqlError> {
             let Ast::Tuple(pair) = pair else {
-                return Err(SqlError::unsupported("OVERLAPS of other than two pairs", span));
+                return Err(SqlError::unsupported(
+                    "OVERLAPS with operands other than two (start, end) pairs",
+                    span,
+                ));
             };
             let [start, end] = pair.as_slice() else {
                 return Err(SqlError::validation("OVERLAPS compares pairs: (start, end)", span));
@@ -360,11 +366,11 @@ impl Binder<'_> {
     fn function(&self, function: &ast::Function, span: Span) -> Result<ScalarExpr, SqlError> {
         let name = function.name.to_string().replace('`', "").to_uppercase();
         if function.over.is_some() {
-            return Err(SqlError::unsupported(format!("{name} with an OVER clause here"), span));
+            return Err(SqlError::unsupported(format!("{name} with an OVER clause in this context"), span));
         }
         if function.filter.is_some() || !function.within_group.is_empty() {
             return Err(SqlError::validation(
-                format!("{name} is no aggregate function, or not allowed here"),
+                format!("{name} is not an aggregate function, or is not allowed here"),
                 span,
             ));
         }
@@ -434,7 +440,8 @@ impl Binder<'_> {
             let what = if i == 0 { "document" } else { "key" };
             return Err(SqlError::validation(
                 format!(
-                    "{name} takes the name of a {what} as a literal, not an expression: which documents a job reads is known before it starts"
+                    "{name} requires the {what} name as a literal, not an expression: the documents \
+                     that a job reads must be known before it starts"
                 ),
                 span,
             ));

@@ -1,6 +1,8 @@
-//! CAST and TRY_CAST on arrays: between numbers Java's conversions, from text a parse that can fail.
+//! CAST and TRY_CAST on Arrow arrays. Numeric casts follow Java's conversions; casts from strings parse the
+//! value, and can fail.
 //!
-//! Invariant: a DECIMAL that does not fit is NULL, text that does not parse is an error (NULL under TRY_CAST).
+//! Invariant: a DECIMAL overflow yields NULL. A string that cannot be parsed is an error, or NULL with
+//! TRY_CAST.
 
 use std::sync::Arc;
 
@@ -198,8 +200,8 @@ fn to_bytes(array: &ArrayRef, length: u32, pad: bool) -> Result<ArrayRef, EvalEr
 fn wrong_text(text: &str, to: &DataType) -> EvalError {
     let is_time = matches!(to.kind, TypeKind::Date | TypeKind::Timestamp(_) | TypeKind::TimestampLtz(_));
     let advice = match pattern_of(text).filter(|_| is_time) {
-        Some(pattern) => format!("TO_DATE(text, '{pattern}') reads it"),
-        None => "use TRY_CAST for NULL".to_owned(),
+        Some(pattern) => format!("parse it with TO_DATE(text, '{pattern}')"),
+        None => "use TRY_CAST to get NULL instead".to_owned(),
     };
     EvalError(format!("CAST: '{text}' is not a {}; {advice}", to.kind))
 }

@@ -1,4 +1,4 @@
-//! Values as Flink writes and reads them: what CAST to and from STRING does.
+//! Formats and parses values as Flink does, for CAST to and from STRING.
 
 use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::datatypes::{

@@ -1,4 +1,5 @@
-//! The time that CURRENT_TIMESTAMP and its kin show: one for all of a row, however long it takes to compute it.
+//! The clock for CURRENT_TIMESTAMP and related functions. All of them return the same time within a row,
+//! however long the row takes to evaluate.
 
 use std::cell::Cell;
 
@@ -16,7 +17,7 @@ pub(crate) fn now_ms() -> i64 {
     HELD_MS.get().unwrap_or_else(read)
 }
 
-/// Holds the clock of this thread until it is dropped. While it is held already, this changes nothing.
+/// Freezes this thread's clock until dropped. Has no effect if the clock is already frozen.
 #[must_use]
 pub(crate) struct Held(Option<i64>);
 

@@ -1,7 +1,8 @@
-//! What is compared with a value of another type: text is cast to the type of dates, times and numbers, and a TIMESTAMP and a
-//! TIMESTAMP_LTZ to that of one of them.
+//! Implicit casts in comparisons: a string is cast to the date, time or numeric type of the other operand,
+//! and a TIMESTAMP and a TIMESTAMP_LTZ are cast to one of the two types.
 //!
-//! Invariant: `=` between a text and a number is refused, as Flink refuses it: `'07' = 7` has no answer that all expect.
+//! Invariant: as in Flink, `=` between a string and a number is rejected, because the result of `'07' = 7`
+//! would be ambiguous.
 
 use streamkeeper_types::schema::{DataType, TypeKind};
 

@@ -1,4 +1,6 @@
-//! Arithmetic on unscaled decimals. Invariant: what does not fit the result's precision is `None` (SQL NULL).
+//! Arithmetic on unscaled decimal values.
+//!
+//! Invariant: a result that overflows its precision is `None` (SQL NULL).
 
 use arrow::datatypes::i256;
 

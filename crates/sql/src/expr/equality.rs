@@ -1,7 +1,8 @@
-//! Which nested values are equal: ARRAYs and ROWs part by part, a NULL inside being equal to a NULL; MAPs and MULTISETs whatever the order
-//! of their entries.
+//! Equality of nested values. ARRAYs and ROWs are compared element by element, with nested NULLs equal to
+//! each other. MAPs and MULTISETs are compared regardless of entry order.
 //!
-//! Invariant: equal values of [`in_order`] have the same row encoding, so that keys can be told apart by it.
+//! Invariant: after [`in_order`], equal values have the same row encoding, so the encoding can be used to
+//! compare keys.
 
 use std::sync::Arc;
 

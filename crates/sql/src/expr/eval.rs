@@ -1,7 +1,7 @@
-//! From the bound tree to what runs on batches.
+//! Compiles bound expressions into evaluators that run on Arrow batches.
 //!
-//! Invariant: a part that can fail is evaluated only on the rows for which the query asks for it (branches of CASE, the
-//! right side of AND and OR). Every node that allocates is charged to the [`budget`].
+//! Invariant: a subexpression that can fail is evaluated only on the rows that need it (CASE branches, the
+//! right operand of AND and OR). Every node that allocates is charged to the [`budget`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::planning::{self, spend_bytes};
 use crate::udf::{UserFunction, UserFunctions};
 use crate::zone::Zone;
 
-/// What the session adds to every evaluation.
+/// Session state that expression evaluation needs.
 #[derive(Debug, Clone)]
 pub struct EvalContext {
     /// `table.local-time-zone`.
@@ -127,7 +127,7 @@ pub(crate) struct Args<'a> {
     pub(crate) memory: &'a AtomicU64,
 }
 
-/// One argument: `get(row)` whatever its shape.
+/// One argument of a call, array or scalar, with uniform access through `get(row)`.
 pub(crate) struct Col<'a, A> {
     pub(crate) array: &'a A,
     scalar: bool,
@@ -211,7 +211,7 @@ impl<'a> Args<'a> {
 pub fn compile(expr: &ScalarExpr, ctx: &EvalContext) -> Result<ExprRef, FunctionError> {
     Ok(match expr {
         ScalarExpr::Outer { name, .. } => {
-            return Err(FunctionError::Unknown(format!("`{name}`, a column of another query")));
+            return Err(FunctionError::Unknown(format!("`{name}`, a column of an outer query")));
         }
         ScalarExpr::Column { index, data_type, .. } => {
             Arc::new(ColumnExpr { index: *index, data_type: data_type.clone() })
@@ -505,7 +505,8 @@ impl Expr for UserExpr {
     }
 }
 
-/// A condition of a chain. A `lazy` one is evaluated only on the rows that those before it have not decided.
+/// An operand of an AND or OR chain. A `lazy` operand is evaluated only on the rows that earlier operands
+/// have not decided.
 #[derive(Debug)]
 struct Term {
     condition: ExprRef,
@@ -553,7 +554,7 @@ impl LogicExpr {
 impl Expr for LogicExpr {
     fn eval(&self, batch: &RecordBatch) -> Result<ColumnarValue, EvalError> {
         let Some((first, rest)) = self.terms.split_first() else {
-            return Err(EvalError("a chain of conditions has none".into()));
+            return Err(EvalError("an AND or OR expression has no operands".into()));
         };
         let frame = Frame::open();
         let mut joined = first.condition.eval(batch)?.into_array(batch.num_rows())?.as_boolean().clone();

@@ -1,6 +1,7 @@
-//! What a call's arguments are coerced to, and the type of its result.
+//! Type inference for calls: coerces the arguments, and derives the result type.
 //!
-//! Invariant: in a built call, both sides of `=` have the same type, and decimal arithmetic has two DECIMAL sides.
+//! Invariant: in a resolved call, both operands of `=` have the same type, and both operands of decimal
+//! arithmetic are DECIMAL.
 
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
@@ -13,7 +14,7 @@ use super::types::{
 };
 use super::{ScalarExpr, coercion, literal_null};
 
-/// Why a call cannot be built; the caller knows the place in the text.
+/// An error from resolving a call. The caller adds the source location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FunctionError {
     /// No such function.
@@ -48,7 +49,7 @@ pub enum FunctionError {
         reason: String,
     },
     /// It tells the window of a group, and there is none.
-    #[error("There is no window to tell of: GROUP BY has none with the same arguments")]
+    #[error("A group window auxiliary function requires a window with the same arguments in GROUP BY")]
     NoWindow,
     /// Flink has no such cast.
     #[error("Cast function cannot convert value of type {from} to type {to}")]
@@ -72,17 +73,20 @@ impl FunctionError {
         let Self::Types { function, types } = self else { return None };
         let advice = match needed_of_text(function, types)? {
             Needed::Time => {
-                format!("TO_DATE({column}, 'dd.MM.yyyy') makes dates of texts such as '31.12.2025'")
+                format!("use TO_DATE({column}, 'dd.MM.yyyy') to parse dates such as '31.12.2025'")
             }
             Needed::Number => {
-                format!("CAST({column} AS DOUBLE) makes numbers of texts, and TRY_CAST NULL of what is none")
+                format!(
+                    "use CAST({column} AS DOUBLE) to convert strings to numbers, or TRY_CAST to get NULL \
+                 for invalid values"
+                )
             }
         };
-        Some(format!("{column} is text: {advice}"))
+        Some(format!("{column} is a string: {advice}"))
     }
 }
 
-/// What a function takes in place of a text.
+/// The kind of type that a function expects where it was given a string.
 enum Needed {
     Time,
     Number,
@@ -111,8 +115,8 @@ fn supported(name: &str) -> String {
 /// What makes a date or a number of a text, where one of these is needed.
 fn of_text(function: &str, types: &str) -> &'static str {
     match needed_of_text(function, types) {
-        Some(Needed::Number) => ". Of a text, CAST(text AS DOUBLE) makes a number",
-        Some(Needed::Time) => ". Of a text such as '31.12.2025', TO_DATE(text, 'dd.MM.yyyy') makes a date",
+        Some(Needed::Number) => ". Use CAST(text AS DOUBLE) to convert a string to a number",
+        Some(Needed::Time) => ". Use TO_DATE(text, 'dd.MM.yyyy') to parse a date such as '31.12.2025'",
         None => "",
     }
 }

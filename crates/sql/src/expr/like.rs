@@ -1,6 +1,6 @@
-//! `LIKE` without an escape character.
+//! Evaluates `LIKE` without an escape character.
 //!
-//! Invariant: a pattern is taken apart once while it stays the same from row to row.
+//! Invariant: a pattern is recompiled only when it differs from that of the previous row.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::eval::Args;
 use super::functions::pattern::require_compilation;
 use super::{EvalError, budget};
 
-/// What a text has to be like.
+/// A compiled LIKE pattern.
 enum Like {
     /// Without `%` and `_`.
     Equal,
@@ -36,7 +36,9 @@ impl Like {
             }
             regex.push('$');
             let regex = Regex::new(&regex);
-            return regex.map(Self::Regex).map_err(|e| EvalError(format!("the pattern '{pattern}': {e}")));
+            return regex
+                .map(Self::Regex)
+                .map_err(|e| EvalError(format!("invalid pattern '{pattern}': {e}")));
         }
         let Some((begin, rest)) = pattern.split_once('%') else { return Ok(Self::Equal) };
         let (within, end) = rest.rsplit_once('%').unwrap_or(("", rest));

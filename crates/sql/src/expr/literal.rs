@@ -1,4 +1,6 @@
-//! Making constants. Invariant: a literal's array has length 1 and exactly the Arrow type of its `DataType`.
+//! Constructors for literal expressions.
+//!
+//! Invariant: a literal's array has length 1 and exactly the Arrow type of its `DataType`.
 
 use std::sync::Arc;
 

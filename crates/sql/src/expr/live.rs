@@ -1,8 +1,10 @@
-//! `CONFIG('doc', 'key')` and `CONFIG_REVISION('doc')`: what the configuration in force says.
+//! `CONFIG('doc', 'key')` and `CONFIG_REVISION('doc')`, which read the live configuration.
 //!
-//! Between two barriers both are constants. So they are no kernels: whoever runs an expression with them replaces them by
-//! their values when a configuration comes into force ([`bind_config`]). Invariant: they are never folded before that, since
-//! they are not deterministic, and an expression that still has one does not evaluate.
+//! Both are constant between two checkpoint barriers, so they have no kernels: the operator substitutes their
+//! values whenever a new configuration takes effect ([`bind_config`]).
+//!
+//! Invariant: they are non-deterministic, so they are never constant-folded before that substitution. An
+//! expression that still contains one fails to evaluate.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use super::{EvalError, ScalarExpr};
 pub(crate) const TABLE: &[Function] = &[
     function(
         "CONFIG",
-        "what the live configuration says at a key of a document",
+        "the value of a key in a live configuration document",
         "SS",
         string,
         Nulls::Always,
@@ -31,7 +33,7 @@ pub(crate) const TABLE: &[Function] = &[
     .varies(ByBatch),
     function(
         "CONFIG_REVISION",
-        "the revision of a document of the live configuration",
+        "the revision of a live configuration document",
         "S",
         |_| TypeKind::BigInt,
         Nulls::Always,
@@ -42,7 +44,7 @@ pub(crate) const TABLE: &[Function] = &[
 ];
 
 fn unbound(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    Err(EvalError("CONFIG is evaluated where no configuration is in force".into()))
+    Err(EvalError("CONFIG cannot be evaluated here: no live configuration is available".into()))
 }
 
 /// Whether the function `name` reads the configuration.

@@ -1,6 +1,7 @@
-//! `x IN (a, b, …)`: few alternatives are compared one after the other, many are looked up in a set.
+//! Evaluates `x IN (a, b, …)`: a short list by successive comparisons, and a long one with a hash set.
 //!
-//! Invariant: the result is that of `x = a OR x = b OR …`: NULL for a NULL, and for a value that is not listed when NULL is.
+//! Invariant: the result equals that of `x = a OR x = b OR …`. It is NULL if `x` is NULL, or if `x` is not
+//! found and the list contains NULL.
 
 use std::sync::Arc;
 
@@ -16,10 +17,11 @@ use super::tree::joined;
 use super::{ColumnarValue, EvalError, Expr, ExprRef, ScalarExpr, common_type, literal};
 use crate::integer_columns::widen;
 
-/// A list of up to so many alternatives is the chain of comparisons that it stands for: uids of operators are made from that chain.
+/// A list of up to this many values is bound as the equivalent chain of comparisons, from which operator uids
+/// are derived.
 pub(super) const MAX_CHAIN: usize = 6_000;
 
-/// Fewer comparisons than this are faster than a set.
+/// Minimum list length for a hash set. Shorter lists are faster with comparisons.
 const MIN_SET: usize = 16;
 
 /// `x IN (list)`.
@@ -43,7 +45,7 @@ fn one_of(conditions: Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError> {
     joined("OR", conditions).ok_or_else(|| FunctionError::Unknown("IN ()".into()))
 }
 
-/// The alternatives by what `x` is cast to when it is compared with them.
+/// The values of an IN list, grouped by the type that `x` is cast to for the comparison.
 #[derive(Default)]
 struct Groups {
     /// `x` and the alternatives, of one type each.
@@ -127,7 +129,7 @@ fn has_sets(data_type: &ArrowType) -> bool {
 
 type Hashed<T> = HashSet<T, RandomState>;
 
-/// Values of one type.
+/// A hash set of values of one type.
 #[derive(Debug)]
 enum Set {
     Integers(Hashed<i64>),
@@ -203,7 +205,7 @@ impl Set {
     }
 }
 
-/// Looks values up in a set.
+/// Evaluates IN with a hash set.
 #[derive(Debug)]
 struct Membership {
     input: ExprRef,

@@ -1,5 +1,5 @@
-//! Scalar expressions: the bound tree that the planner looks into ([`ScalarExpr`]), and what evaluates it on a batch
-//! ([`Expr`]).
+//! Scalar expressions: the bound tree that the planner analyzes ([`ScalarExpr`]), and its compiled form,
+//! which is evaluated on batches ([`Expr`]).
 
 pub(crate) mod aggregate;
 pub mod bind;
@@ -154,7 +154,7 @@ pub enum ColumnarValue {
     Scalar(ArrayRef),
 }
 
-/// Something that can be evaluated on a batch.
+/// A compiled expression that can be evaluated on a batch.
 pub trait Expr: fmt::Debug + Send + Sync {
     /// Evaluates on all rows of `batch`.
     ///
@@ -169,7 +169,7 @@ pub trait Expr: fmt::Debug + Send + Sync {
 /// Shared, compiled expression.
 pub type ExprRef = Arc<dyn Expr>;
 
-/// Why a row has no result.
+/// An error from evaluating an expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct EvalError(pub String);

@@ -1,6 +1,7 @@
-//! Arithmetic, comparison and logic on whole arrays.
+//! Vectorized arithmetic, comparison and logical operators.
 //!
-//! Invariant: integers wrap as Java's do, integer and decimal division by zero is an error, a DECIMAL overflow is NULL.
+//! Invariant: integer overflow wraps as in Java, integer and decimal division by zero is an error, and
+//! DECIMAL overflow yields NULL.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -71,7 +72,7 @@ fn arithmetic(a: &Args<'_>, op: char) -> Result<ArrayRef, EvalError> {
         ArrowType::Int64 => primitive::<Int64Type>(a, op, true),
         ArrowType::Float32 => primitive::<Float32Type>(a, op, false),
         ArrowType::Float64 => primitive::<Float64Type>(a, op, false),
-        other => Err(EvalError(format!("no arithmetic on {other}"))),
+        other => Err(EvalError(format!("arithmetic is not supported for type {other}"))),
     }
 }
 
@@ -89,7 +90,7 @@ fn negate(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         ArrowType::Float32 => each::<Float32Type>(array),
         ArrowType::Float64 => each::<Float64Type>(array),
         ArrowType::Decimal128(..) => each::<Decimal128Type>(array),
-        other => return Err(EvalError(format!("no negative of {other}"))),
+        other => return Err(EvalError(format!("cannot negate a value of type {other}"))),
     })
 }
 

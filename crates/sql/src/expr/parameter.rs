@@ -1,6 +1,7 @@
-//! Parameters of a prepared query: values that come later, and take their type from what stands beside them.
+//! Parameters of a prepared query: placeholders whose types are inferred from their context.
 //!
-//! A query with parameters is only [described](crate::session::Session::describe_query). It runs once literals stand in their places.
+//! A query with parameters can only be [described](crate::session::Session::describe_query). To run it, the
+//! caller substitutes literals for them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +19,7 @@ pub fn text(number: usize) -> String {
     format!("`{PREFIX}{number}`")
 }
 
-/// The types that parameters were given, by their numbers.
+/// The inferred types of a query's parameters, by number.
 #[derive(Debug, Clone, Default)]
 pub struct Parameters(Arc<Mutex<BTreeMap<usize, DataType>>>);
 

@@ -1,6 +1,7 @@
-//! Dates and timestamps of any unit: the calendar, reading values as milliseconds, and moving them by intervals.
+//! Date and timestamp arithmetic for any time unit: calendar calculations, conversion to milliseconds, and
+//! interval addition.
 //!
-//! Invariant: nothing here fails; what leaves the range of a type wraps as Java's numbers do.
+//! Invariant: the arithmetic never fails; overflow wraps as in Java.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Looking into and rewriting bound expressions, and their text in a plan.
+//! Traverses and rewrites bound expressions, and prints them for EXPLAIN.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,10 +1,11 @@
-//! Rules on types alone: the least restrictive type of several, and the types of decimal arithmetic.
+//! Type derivation rules: the least restrictive common type, and the result types of decimal arithmetic.
 //!
-//! Invariant: a derived DECIMAL never has more than 38 digits; when it would, the scale shrinks, but not under 6.
+//! Invariant: a derived DECIMAL has at most 38 digits. If it would have more, its scale is reduced, but not
+//! below 6.
 
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-/// Most digits of a DECIMAL.
+/// Maximum precision of a DECIMAL.
 pub(crate) const MAX_PRECISION: u8 = 38;
 
 /// Cuts a wanted precision and scale to what a DECIMAL can hold, keeping at least six digits after the point.

@@ -1,7 +1,8 @@
-//! `CURRENT_WATERMARK(rowtime)`: how far event time is for the operator that computes the row.
+//! `CURRENT_WATERMARK(rowtime)`: the current watermark of the operator that evaluates the row.
 //!
-//! Between two watermarks it is a constant. So, as CONFIG, it is no kernel: the operator replaces it by its value
-//! ([`bind_watermark`]) before it evaluates the expression. Sources see to it that each watermark is told before the next row.
+//! It is constant between two watermarks, so, like CONFIG, it has no kernel: the operator substitutes its
+//! value ([`bind_watermark`]) before evaluating the expression. Sources ensure that each watermark is emitted
+//! before the next row.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ pub(crate) const CURRENT_WATERMARK: &str = "CURRENT_WATERMARK";
 /// The function.
 pub(crate) const TABLE: &[Function] = &[function(
     CURRENT_WATERMARK,
-    "how far event time is for the operator that computes the row; NULL before the first watermark",
+    "the current watermark of the operator that evaluates the row; NULL before the first watermark",
     "A",
     moment,
     Nulls::Always,
@@ -37,7 +38,7 @@ fn moment(args: &[ScalarExpr]) -> TypeKind {
 }
 
 fn unbound(_: &Args<'_>) -> Result<ArrayRef, EvalError> {
-    Err(EvalError("CURRENT_WATERMARK is evaluated where there is no watermark".into()))
+    Err(EvalError("CURRENT_WATERMARK cannot be evaluated here: no watermark is available".into()))
 }
 
 /// Whether the value of `expr` depends on the watermark.

@@ -1,10 +1,10 @@
-//! The memory account that every SQL operator needs to become part of a job.
+//! Memory accounting, which is mandatory for every SQL operator.
 //!
-//! The planner builds a node only from a [`SqlOperator`], and runs it inside [`Accounted`]. So an operator
-//! that buffers rows does not compile until it says how they are charged.
+//! The planner builds a node only from a [`SqlOperator`], and runs it inside [`Accounted`]. An operator that
+//! buffers rows therefore does not compile until it declares how they are charged.
 //!
 //! Invariant: after each call that can grow an operator, its memory is charged and checked. An operator that
-//! claims to be stateless fails if it snapshots state or emits rows outside of `on_batch`.
+//! is declared stateless fails if it snapshots state or emits rows outside of `on_batch`.
 
 use std::sync::Arc;
 
@@ -287,7 +287,7 @@ mod tests {
         assert_eq!((memory.used(), task.take().len()), (0, 1));
         task.push(0, rows.clone()).unwrap();
         let error = task.push(0, rows).unwrap_err();
-        assert!(error.to_string().contains("memory is nearly gone"), "{error}");
+        assert!(error.to_string().contains("out of memory"), "{error}");
     }
 
     #[test]

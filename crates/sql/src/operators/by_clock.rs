@@ -1,7 +1,8 @@
-//! Processing time for operators that work by event time: they are told what the clock shows in place of both the rows' times and the
-//! watermark.
+//! Runs event-time operators in processing time, by substituting the wall clock for both the rows' timestamps
+//! and the watermark.
 //!
-//! Invariant: no row is late, for it has the time at which it comes. As in Flink, what waits for a time after the end of the input is not given.
+//! Invariant: no row is late, because its timestamp is its arrival time. As in Flink, results that are due
+//! after the end of the input are not emitted.
 
 use std::sync::Arc;
 
@@ -15,12 +16,12 @@ use streamkeeper_dataflow::time::{Clock, MIN_WATERMARK, SystemClock, Timestamp};
 
 use super::account::{Footprint, SqlOperator};
 
-/// How often an operator that has seen rows is told the time.
+/// Interval at which the clock is forwarded to an operator that has received rows.
 const TICK_MS: i64 = 50;
 
 type BoxedOperator = Box<dyn SqlOperator>;
 
-/// Tells an operator the clock's time.
+/// Drives an event-time operator with the wall clock.
 pub(crate) struct ByClock {
     inner: BoxedOperator,
     /// For each input the column with its time, if the operator looks at one.

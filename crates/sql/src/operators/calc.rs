@@ -1,8 +1,8 @@
-//! Calc: projection and filter in one, on whole batches.
+//! The Calc operator: a combined projection and filter on whole batches.
 //!
-//! Invariant: a row that passes keeps its row kind and its place among the others; what need not be copied is shared
-//! with the input. The configuration is constant from one barrier to the next, CURRENT_WATERMARK from one watermark to the next.
-//! A batch whose results would be too large is computed and emitted in slices.
+//! Invariant: rows that pass keep their row kind and their order, and unchanged columns are shared with the
+//! input where possible. The live configuration is constant between barriers, and CURRENT_WATERMARK between
+//! watermarks. A batch whose results would be too large is evaluated and emitted in slices.
 
 use std::sync::Arc;
 
@@ -146,7 +146,7 @@ impl Operator<RecordBatch, RecordBatch> for Calc {
     }
 }
 
-/// Which rows of a batch a condition keeps.
+/// The rows of a batch that pass a filter.
 pub(crate) enum Selection {
     All,
     None,

@@ -1,4 +1,5 @@
-//! Row kinds as texts in a column, and back: TO_CHANGELOG and FROM_CHANGELOG.
+//! Operators for TO_CHANGELOG and FROM_CHANGELOG, which convert between row kinds and a column of operation
+//! codes.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
 use crate::plan::Codes;
 
-/// Takes the kind of each row from a column, which goes.
+/// Sets each row's kind from the operation column, and removes that column.
 pub(crate) struct FromCodes {
     schema: SchemaRef,
     column: usize,
@@ -48,7 +49,7 @@ impl Operator<RecordBatch, RecordBatch> for FromCodes {
             |code: Option<&str>| match self.codes.iter().find(|(known, _)| Some(known.as_str()) == code) {
                 Some((_, kind)) => Ok(*kind),
                 None => Err(OperatorError::fatal(format!(
-                    "FROM_CHANGELOG was given the op code '{}'. Defined op codes are: {}",
+                    "FROM_CHANGELOG received the unknown op code '{}'. Defined op codes are: {}",
                     code.unwrap_or("NULL"),
                     self.codes.iter().map(|(code, _)| code.as_str()).collect::<Vec<_>>().join(", ")
                 ))),
@@ -63,7 +64,7 @@ impl Operator<RecordBatch, RecordBatch> for FromCodes {
     }
 }
 
-/// Puts the kind of each row into a column before the others; rows of a kind without a code are left out.
+/// Prepends a column with the operation code of each row's kind. Rows whose kind has no code are dropped.
 pub(crate) struct ToCodes {
     schema: SchemaRef,
     codes: Codes,

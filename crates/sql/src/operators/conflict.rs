@@ -1,6 +1,8 @@
-//! `ON CONFLICT`: of the rows that a query has for one primary key, the sink is given one.
+//! Implements `ON CONFLICT`: when a query produces several rows for one primary key, the sink receives only
+//! one.
 //!
-//! Invariant: what was given so far adds up to one row of each key that has any: the last that came, or the first.
+//! Invariant: the emitted changelog materializes to exactly one row for each key that has any: the latest or
+//! the earliest.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,10 +30,10 @@ use crate::zone::Zone;
 
 const ROWS: &str = "on-conflict";
 
-/// Gives one row of each key.
+/// Operator that emits one row per primary key.
 pub type Conflicts = Keyed<Rivals>;
 
-/// What [`Conflicts`] keeps, and does with it: the rows of each key, in the order in which they came.
+/// State and logic of [`Conflicts`]: the rows of each key, in arrival order.
 pub struct Rivals {
     schema: SchemaRef,
     table: GroupTable,

@@ -1,6 +1,8 @@
-//! The first row of each key by event time, given once the watermark says that no earlier one can come.
+//! Keep-first deduplication in event time: emits the first row of each key once the watermark guarantees that
+//! no earlier row can arrive.
 //!
-//! Invariants: of each key one row is given, and it is never taken back. As in Flink, a row before the watermark is late.
+//! Invariants: one row is emitted per key, and it is never retracted. As in Flink, a row that is earlier than
+//! the watermark is late.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,10 +28,10 @@ const WAITING: &str = "first-rows";
 const GIVEN: &str = "first-rows-given";
 const OUTPUT_ROWS: usize = 8192;
 
-/// Gives the first row of each key.
+/// Operator that emits the first row of each key.
 pub type FirstRows = Keyed<Firsts>;
 
-/// What [`FirstRows`] keeps, and does with it.
+/// State and logic of [`FirstRows`].
 pub struct Firsts {
     metrics: Arc<TaskMetrics>,
     columns: Vec<Field>,
@@ -45,7 +47,7 @@ pub struct Firsts {
     watermark: Timestamp,
 }
 
-/// The first row of a key.
+/// The status of a key's first row.
 #[derive(Debug, Clone, Copy)]
 enum First {
     /// There is none.
@@ -91,7 +93,7 @@ impl Firsts {
         watermark: Timestamp,
         keys: &mut Vec<u32>,
     ) -> OperatorResult<u64> {
-        let times = millis(batch.column(self.time), "the time that rows are deduplicated by")?;
+        let times = millis(batch.column(self.time), "the time attribute of the deduplication")?;
         self.table.intern(&key_columns(batch, &self.by)?, batch.num_rows(), keys)?;
         self.first.resize(self.table.capacity().max(self.first.len()), First::None);
         let mut late = 0;

@@ -1,8 +1,8 @@
-//! Unbounded `GROUP BY`: every input row changes the result of its group at once.
+//! Unbounded `GROUP BY`: every input row immediately updates the result of its group.
 //!
-//! Invariant: per key, the changes are those of Flink without mini-batch, in its order. A batch is processed as a
-//! whole: first all results before and after each row are computed, a column at a time, then the rows to emit are
-//! picked out of them.
+//! Invariant: for each key, the changelog is the same as Flink's without mini-batching, in the same order. A
+//! batch is processed as a whole: the results before and after each row are computed column by column, and
+//! the rows to emit are then selected from them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ const OUTPUT_ROWS: usize = 8192;
 /// Aggregates by key without windows, and emits the changes of the results.
 pub type GroupAggregate = Keyed<Groups>;
 
-/// What a [`GroupAggregate`] keeps, and does with it.
+/// State and logic of a [`GroupAggregate`].
 pub struct Groups {
     spec: GroupAggregateSpec,
     output: SchemaRef,
@@ -354,7 +354,7 @@ impl ByKey for Groups {
         let kinds = batch
             .column_by_name(ROW_KIND)
             .and_then(|kinds| kinds.as_primitive_opt::<Int8Type>())
-            .ok_or_else(|| OperatorError::fatal("a changelog came without its row kinds"))?;
+            .ok_or_else(|| OperatorError::fatal("a changelog batch has no row kind column"))?;
         let retract =
             kinds.values().iter().map(|kind| matches!(*kind, UPDATE_BEFORE | DELETE)).collect::<Vec<_>>();
         let mut rest = batch.clone();

@@ -1,10 +1,10 @@
-//! How many rows each group has, which tells when a group begins and ends.
+//! Tracks the row count of each group, to detect when a group is created or deleted.
 
 use hashbrown::HashMap;
 use streamkeeper_dataflow::renumbering::Renumbering;
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
-/// What happens to a group at a row.
+/// The effect of an input row on its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     /// The row is the group's first.
@@ -16,7 +16,8 @@ pub(super) enum Change {
     Ignored,
 }
 
-/// By the ids of a [`GroupTable`](super::keys::GroupTable).
+/// The row count of each group, or only whether it has rows, indexed by the ids of a
+/// [`GroupTable`](super::keys::GroupTable).
 pub(super) enum GroupRows {
     /// Where no row is ever taken back: whether there are any. Of millions of groups, counts would be a tenth of all memory.
     Any(Vec<bool>),

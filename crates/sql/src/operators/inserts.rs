@@ -1,4 +1,4 @@
-//! Rows that are all new, beside a changelog.
+//! Converts an insert-only stream to a changelog, so that it can be combined with one.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use streamkeeper_types::schema::Field;
 use super::account::{Footprint, SqlOperator};
 use super::calc::changelog_schema;
 
-/// Gives each row the kind of a new one.
+/// Adds a row kind column that marks every row as an insert.
 pub(crate) struct Inserts(SchemaRef);
 
 impl Inserts {

@@ -1,8 +1,8 @@
-//! The rows that a changelog stands for: all that were added and not taken back.
+//! Materializes a changelog: holds the rows that were inserted and not retracted.
 //!
-//! Invariants: equal rows are kept as often as they were added and not taken back, in whatever order the subtasks of an operator tell of it;
-//! rows are in the order in which they first appeared, where the later version
-//! of a row takes the place of the one before.
+//! Invariants: the multiplicity of a row is its insertions minus its retractions, in whatever order they
+//! arrive from upstream subtasks. Rows are ordered by first appearance, and an updated row keeps the position
+//! of its previous version.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -15,7 +15,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 use super::join::held::Held;
 use super::join::row_store::CapturedChunk;
 
-/// The rows of a changelog.
+/// The current rows of a changelog.
 pub struct Materialized {
     held: Held,
     schema: SchemaRef,

@@ -1,12 +1,12 @@
-//! Operators on Arrow batches, and the specifications that the planner makes them from.
+//! SQL operators on Arrow batches, and the specifications from which the planner builds them.
 //!
-//! Every operator is built as `X::new(spec)` and is an `Operator<RecordBatch, RecordBatch>`. Keyed operators get their
-//! input already partitioned by the hash of their key columns, and write their state by key group.
+//! Every operator is built as `X::new(spec)` and is an `Operator<RecordBatch, RecordBatch>`. Keyed operators
+//! receive input that is hash-partitioned by their key columns, and write their state by key group.
 //!
-//! Every operator declares its memory through [`account`], or the planner cannot use it.
+//! Every operator must declare its memory through [`account`], or the planner cannot use it.
 //!
-//! A changelog carries its row kinds in a last column named [`ROW_KIND`] (`Int8`: 0 `+I`, 1 `-U`, 2 `+U`, 3 `-D`, as in
-//! Flink's `RowKind`); an insert-only stream has no such column. Indices never count it.
+//! A changelog carries its row kinds in a last column named [`ROW_KIND`] (`Int8`: 0 `+I`, 1 `-U`, 2 `+U`, 3
+//! `-D`, as in Flink's `RowKind`). An insert-only stream has no such column. Column indices never include it.
 
 pub(crate) mod account;
 pub mod aggregate;

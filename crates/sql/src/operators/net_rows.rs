@@ -1,10 +1,10 @@
-//! The rows that a bounded changelog adds up to, sorted.
+//! Materializes a bounded changelog, and sorts the resulting rows.
 //!
 //! While the rows fit in memory, changes are applied to a hash index. Beyond that, the changes themselves are
-//! sorted externally by their whole content, so that each retraction meets the row that it cancels.
+//! sorted externally by their whole content, so that each retraction is adjacent to the row that it cancels.
 //!
-//! Invariant: both ways yield the same rows. Rows with equal sort keys come in the order of their first
-//! appearance from memory, and in the order of their content from disk.
+//! Invariant: both methods yield the same rows. Rows with equal sort keys are ordered by first appearance if
+//! they come from memory, and by content if they come from disk.
 
 use std::sync::Arc;
 

@@ -1,8 +1,11 @@
-//! Makes a whole changelog of a source that tells the newest row of each key, and which keys are gone.
+//! Changelog normalization: converts an upsert stream (the latest row of each key, and deleted keys) into a
+//! full changelog.
 //!
-//! Invariant: the changes emitted so far add up to the last row of each key. An update comes with its old row, a deletion with all columns.
+//! Invariant: the emitted changelog materializes to the last row of each key. Every update includes the old
+//! row, and every deletion has all columns.
 //!
-//! A source that does not know all values of an update says [which](UNCHANGED_COLUMN) are those of the row before, and gets them from here.
+//! If a source omits values from an update, it [marks them as unchanged](UNCHANGED_COLUMN), and this operator
+//! fills them in from the previous row.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,10 +32,10 @@ use crate::zone::Zone;
 
 const ROWS: &str = "last-rows";
 
-/// Keeps the last row of each key.
+/// The changelog normalization operator, which stores the last row of each key.
 pub type Normalize = Keyed<LastRows>;
 
-/// What [`Normalize`] keeps, and does with it.
+/// State and logic of [`Normalize`].
 pub struct LastRows {
     /// Of the changes.
     schema: SchemaRef,
@@ -63,7 +66,7 @@ impl LastRows {
     }
 }
 
-/// Where a value is: in the batch at hand (0) or among the rows that were kept (1), and in which row of it.
+/// The location of a value: the current batch (0) or the stored rows (1), and the row index.
 type Place = (usize, usize);
 
 impl LastRows {
@@ -123,9 +126,10 @@ impl LastRows {
             format!("{name} = {}", value.as_deref().unwrap_or("NULL"))
         });
         OperatorError::fatal(format!(
-            "an update has left large values as they were, which the source does not tell again, and the row with {} is not known here: the table was \
-             not read from its beginning, or the row was forgotten (table.exec.state.ttl). Read the whole table ('scan.startup.mode' = 'initial'), or \
-             run ALTER TABLE … REPLICA IDENTITY FULL",
+            "an update omits unchanged large (TOASTed) values, and the previous row with {} is not \
+             in state: the table was not read from the beginning, or the row has expired \
+             (table.exec.state.ttl). Read the whole table ('scan.startup.mode' = 'initial'), or run \
+             ALTER TABLE … REPLICA IDENTITY FULL",
             key.collect::<Vec<_>>().join(", ")
         ))
     }
@@ -211,7 +215,7 @@ impl ByKey for LastRows {
     ) -> OperatorResult<()> {
         let width = self.columns.len();
         let kinds = batch.columns().get(width).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
-        let kinds = kinds.ok_or_else(|| missing_row_kind("a source of updates"))?.clone();
+        let kinds = kinds.ok_or_else(|| missing_row_kind("changelog normalization"))?.clone();
         let mut rows = batch.project(&(0..width).collect::<Vec<_>>())?;
         let keys = self.of(&rows)?;
         used.touch(0, &keys);
@@ -328,6 +332,6 @@ mod tests {
         assert_eq!(rows.take(), ["-U[1, AA, large]", "+U[1, B, large]"]);
         let unknown = [("-D|1|null|null", None), ("+U|1|C|null", Some(4))];
         let said = rows.push(0, marked(&columns, &unknown)).expect_err("it is gone").to_string();
-        assert!(said.contains("the row with id = 1 is not known here"), "{said}");
+        assert!(said.contains("the previous row with id = 1 is not in state"), "{said}");
     }
 }

@@ -1,7 +1,8 @@
-//! The windows of operators that hold rows until a window closes, such as window joins and window ranks.
+//! Tracks the open windows of operators that buffer rows until a window closes, such as window joins and
+//! window Top-N.
 //!
-//! Invariant: a window stays open until the watermark reaches `window_end - 1`, then it is handed out once, in the order of
-//! window ends; rows that come for it later are not added, but counted.
+//! Invariant: a window stays open until the watermark reaches `window_end - 1`. It then fires once, in order
+//! of window end. Rows that arrive for it later are dropped and counted as late.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use streamkeeper_dataflow::time::{MIN_WATERMARK, Timestamp};
 use super::join::{EventTime, millis};
 use super::window_rows::{Room, WindowRows};
 
-/// Windows that are open, each with what is held for it.
+/// The open windows, each with its buffered state.
 pub(crate) struct OpenWindows<W> {
     event_time: EventTime,
     /// By window end, in the windows' local time.

@@ -1,7 +1,7 @@
-//! Rows on their way to a checkpoint, in batches of a useful size.
+//! Coalesces rows into reasonably large batches for a checkpoint.
 //!
-//! A checkpoint writes one frame, with a schema of its own, for each batch and key group, and holds frames in
-//! memory until one source has produced several MiB. Many small sources must therefore be written as one.
+//! A checkpoint writes one frame, with its own schema, per batch and key group, and buffers frames in memory
+//! until one source has produced several MiB. Many small sources must therefore be written as one.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::batch::{Batch, Rows};

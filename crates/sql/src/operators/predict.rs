@@ -1,7 +1,8 @@
-//! ML_PREDICT: each row with what a model makes of its text. Many are asked for at a time.
+//! The ML_PREDICT operator: appends a model's response to each row, with many requests in flight at once.
 //!
-//! Invariants: rows and watermarks leave in the order in which they came; no row is on its way when a checkpoint passes, so the only state is
-//! how many tokens were used. It is to be the first operator of its task, which is what is asked whether it wants input.
+//! Invariants: rows and watermarks are emitted in arrival order. No request is in flight during a checkpoint,
+//! so the only state is the number of tokens used. The operator must be the first of its task, because the
+//! task asks only that operator whether it is ready for input.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,13 +22,13 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::account::{Footprint, SqlOperator};
 
-/// Name and form of the state.
+/// Name and fingerprint of the state that counts used tokens.
 const USED: (&str, &str) = ("usedTokens", "u64");
 const MINUTE_MS: i64 = 60_000;
-/// So many times the rows that are asked for at once may wait behind one that takes long.
+/// The number of rows that may queue behind a slow request, as a multiple of the concurrency.
 const AHEAD: usize = 8;
 
-/// What a [`Predict`] does.
+/// Specification of a [`Predict`] operator.
 #[derive(Clone)]
 pub(crate) struct PredictSpec {
     /// Of the model, for messages.
@@ -42,18 +43,18 @@ pub(crate) struct PredictSpec {
     pub(crate) used: Arc<AtomicU64>,
 }
 
-/// Rows that came together, as far as they have not left, and the watermark behind them.
+/// The rows of an input batch that have not been emitted yet, and the watermark that follows them.
 struct Waiting {
     rows: RecordBatch,
     watermark: Timestamp,
 }
 
 enum Request {
-    OnItsWay(#[expect(dead_code, reason = "it is given up when this is dropped")] Asked),
+    OnItsWay(#[expect(dead_code, reason = "dropping it cancels the request")] Asked),
     Done(Reply),
 }
 
-/// Replies that the task has not seen yet, each with the number of its row.
+/// Responses that the task has not processed yet, each with its row number.
 #[derive(Default)]
 struct Arrived {
     replies: Mutex<Vec<(u64, Reply)>>,
@@ -155,7 +156,8 @@ impl Predict {
         let used = self.spec.used.load(Ordering::Relaxed);
         match self.spec.model.budget.total.filter(|total| used >= *total) {
             Some(total) if self.on_their_way == 0 => Err(OperatorError::fatal(format!(
-                "model `{}` has used {used} tokens, and its 'budget.total' is {total}: raise that, and go on from a checkpoint",
+                "model `{}` has used {used} tokens, and its 'budget.total' is {total}: raise the \
+                 budget, and resume from a checkpoint",
                 self.spec.name
             ))),
             spent => Ok(spent.is_none()),
@@ -181,10 +183,7 @@ impl Predict {
                 }
                 self.failed += 1;
                 if self.failed.is_power_of_two() {
-                    tracing::warn!(
-                        "{message}; such failures are ignored, and this is number {}",
-                        self.failed
-                    );
+                    tracing::warn!("{message}; such failures are ignored ({} so far)", self.failed);
                 }
             }
             self.requests[(number - self.first) as usize] = Request::Done(reply);
@@ -230,8 +229,9 @@ impl SqlOperator for Predict {
 impl Operator<RecordBatch, RecordBatch> for Predict {
     fn open(&mut self, context: &OperatorContext) -> OperatorResult<()> {
         for item in context.restored.union(USED.0, USED.1)? {
-            let used =
-                item.try_into().map_err(|_| OperatorError::fatal("the count of used tokens is damaged"))?;
+            let used = item
+                .try_into()
+                .map_err(|_| OperatorError::fatal("the token count in the checkpoint is corrupt"))?;
             self.spec.used.fetch_max(u64::from_le_bytes(used), Ordering::Relaxed);
         }
         self.context = Some(context.without_state());

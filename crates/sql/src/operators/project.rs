@@ -1,4 +1,4 @@
-//! Some of a stream's columns; they are shared, not copied.
+//! A zero-copy projection that selects some columns of a stream.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
@@ -6,7 +6,7 @@ use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
 
 use super::account::{Footprint, SqlOperator};
 
-/// Passes the columns at these positions on.
+/// Forwards the columns at the given positions.
 #[derive(Debug, Clone)]
 pub(crate) struct Project {
     pub(crate) columns: Vec<usize>,

@@ -1,7 +1,7 @@
-//! Top-N and deduplication of all rows that have come: the first rows of each partition, kept up to date.
+//! Unbounded Top-N and deduplication: continuously maintains the first rows of each partition.
 //!
-//! Invariants: the changes emitted so far add up to the rows at the ranks that are asked for. Rows that compare equal are in their order of
-//! arrival, or the newest first. Of an input that takes none back, no row is kept behind the last rank.
+//! Invariants: the emitted changelog materializes to the rows in the requested rank range. Ties are ordered
+//! by arrival, oldest or newest first. For insert-only input, rows beyond the last rank are not stored.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +30,10 @@ mod ranked;
 
 const ROWS: &str = "rank";
 const OUTPUT_ROWS: usize = 8192;
-/// Rows that come later than those of a checkpoint, which are numbered from 0, have numbers from here on.
+/// First sequence number for newly arriving rows. Restored rows are numbered from 0.
 const FIRST_ARRIVAL: i64 = 1 << 32;
 
-/// What [`Rank`] does.
+/// Specification of a [`Rank`] operator.
 #[derive(Debug, Clone)]
 pub struct RankSpec {
     /// Columns of the input.
@@ -60,10 +60,10 @@ pub struct RankSpec {
     pub output_changelog: bool,
 }
 
-/// Keeps the first rows of each partition up to date.
+/// Operator that maintains the top rows of each partition.
 pub type Rank = Keyed<Ranks>;
 
-/// What [`Rank`] keeps, and does with it.
+/// State and logic of [`Rank`].
 pub struct Ranks {
     spec: RankSpec,
     last: usize,
@@ -100,7 +100,7 @@ impl Partition {
     }
 }
 
-/// Changes to be emitted, by the slots of their rows.
+/// Buffered output changes, which refer to rows by slot.
 #[derive(Default)]
 struct Pending {
     kinds: Vec<i8>,
@@ -280,7 +280,7 @@ impl Ranks {
                 columns.push(Arc::new(kinds));
             } else if kinds.values().iter().any(|kind| *kind != INSERT) {
                 return Err(OperatorError::fatal(
-                    "a Top-N planned as insert-only has to take a row back; this is an error of the planner",
+                    "a Top-N planned as insert-only has to retract a row; this is a planner bug",
                 ));
             }
             out.emit(RecordBatch::try_new(Arc::clone(&self.schema), columns)?)?;

@@ -1,8 +1,9 @@
-//! What Flink puts before a sink: enforcement of NOT NULL and of the lengths of character and binary types.
+//! Enforces a sink's NOT NULL constraints and the lengths of character and binary types, as Flink's
+//! constraint enforcer does.
 //!
-//! Invariant: no row passes whose NOT NULL column is NULL; where lengths are enforced, none passes with another length
-//! than its column's type allows. Only the columns themselves are checked, not what is nested in them, as in Flink by
-//! default.
+//! Invariant: no row with NULL in a NOT NULL column passes. If lengths are enforced, no value passes whose
+//! length its column type does not allow. As in Flink by default, only top-level columns are checked, not
+//! nested fields.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::account::{Footprint, SqlOperator};
 
-/// `table.exec.sink.not-null-enforcer`: what becomes of a row with NULL in a NOT NULL column.
+/// `table.exec.sink.not-null-enforcer`: how a row with NULL in a NOT NULL column is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum NotNullEnforcer {
     /// The job fails.
@@ -26,8 +27,8 @@ pub enum NotNullEnforcer {
     Drop,
 }
 
-/// `table.exec.sink.type-length-enforcer`: what becomes of a value that does not fit `CHAR(n)`, `VARCHAR(n)`,
-/// `BINARY(n)` or `VARBINARY(n)`.
+/// `table.exec.sink.type-length-enforcer`: how a value that does not fit `CHAR(n)`, `VARCHAR(n)`, `BINARY(n)`
+/// or `VARBINARY(n)` is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TypeLengthEnforcer {
     /// It is written as it is.

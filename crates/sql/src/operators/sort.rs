@@ -1,7 +1,8 @@
-//! ORDER BY, OFFSET and FETCH of a whole result.
+//! The operator for ORDER BY, OFFSET and FETCH over a whole result.
 //!
-//! Invariants: what is emitted is never taken back, so rows that might still change, or be preceded by others, are held until the input has
-//! ended; event time waits with them. Held rows spill when memory is short.
+//! Invariants: the output is insert-only, so rows that could still change, or be preceded by later arrivals,
+//! are buffered until the end of the input, and the watermark is held back with them. Buffered rows spill
+//! when memory is short.
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ use crate::plan::spec::SortKey;
 const ROWS: &str = "sort";
 const PASSED: (&str, &str) = ("passed", "BIGINT");
 
-/// What [`Sort`] does.
+/// Specification of a [`Sort`] operator.
 #[derive(Debug, Clone)]
 pub struct SortSpec {
     /// Columns of the input and of the output.
@@ -69,7 +70,7 @@ impl SortSpec {
     }
 }
 
-/// Orders rows.
+/// The sort operator.
 pub struct Sort {
     spec: SortSpec,
     /// `None`: rows need not wait for others.
@@ -159,7 +160,7 @@ impl KeyedStore for Sort {
             let (_, bytes) = &frame?;
             let bytes = bytes.as_ref().try_into();
             self.passed = u64::from_le_bytes(
-                bytes.map_err(|_| OperatorError::fatal("the count of rows in the checkpoint is damaged"))?,
+                bytes.map_err(|_| OperatorError::fatal("the row count in the checkpoint is corrupt"))?,
             );
         }
         Ok(())

@@ -1,7 +1,7 @@
-//! UNNEST: a row per element of an array, map or multiset.
+//! The UNNEST operator: emits one row per element of an array, map or multiset.
 //!
-//! Invariant: elements come in the order of their collection, right after those of the row before, with the row kind
-//! of their row. A multiset gives each element as often as it counts it.
+//! Invariant: the output preserves the order of the input rows and of their elements, and each element
+//! inherits the row kind of its row. A multiset element is repeated according to its multiplicity.
 
 use std::sync::Arc;
 

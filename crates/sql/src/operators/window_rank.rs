@@ -1,7 +1,7 @@
-//! Window Top-N: the first rows per window and partition, emitted when the window closes.
+//! Window Top-N: emits the first rows per window and partition when the window closes.
 //!
-//! Invariant: of each [open window](super::open_windows) at least the first `rank_end` rows of every partition are held, in their order of
-//! arrival among rows that compare equal; the rest is thrown away whenever the window has doubled.
+//! Invariant: each [open window](super::open_windows) retains at least the first `rank_end` rows of every
+//! partition, with ties in arrival order. The other rows are pruned whenever the window has doubled in size.
 
 use std::sync::Arc;
 
@@ -139,7 +139,10 @@ fn rank(
     last_of_equals: bool,
     batches: &[RecordBatch],
 ) -> OperatorResult<(RecordBatch, Vec<u32>, Vec<i64>)> {
-    let schema = batches.first().ok_or_else(|| OperatorError::fatal("a window without rows"))?.schema();
+    let schema = batches
+        .first()
+        .ok_or_else(|| OperatorError::fatal("cannot rank a window that has no rows"))?
+        .schema();
     let rows = concat_batches(&schema, batches)?;
     let count = u32::try_from(rows.num_rows())
         .map_err(|_| OperatorError::fatal("a window holds more than 4 billion rows to rank"))?;

@@ -1,6 +1,7 @@
-//! Rows that wait until their window closes: in memory while there is room, else on disk.
+//! Buffers the rows of a window until it closes, and spills them when memory is full.
 //!
-//! Invariant: the rows of a key come out together, and in the order in which they came. Nobody asks for them before.
+//! Invariant: the rows of a key are returned together, in arrival order. They are not read before the window
+//! closes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,7 +24,8 @@ use super::keyed::tell_of_disk;
 use super::keys::HashKeys;
 use super::parts::{SMALL_SPILL_BYTES, coalesced};
 
-/// Batches of one input that a window holds before they are merged, and rows of each that need not be.
+/// Number of batches per input that a window buffers before it merges them. The next constant is the row
+/// count from which a batch is not merged.
 const UNMERGED_BATCHES: usize = 64;
 const LARGE_ROWS: usize = 8192;
 
@@ -34,10 +36,10 @@ const RUN_BYTES: usize = 32 << 20;
 const PART_ROWS: usize = 1 << 17;
 const PART_BYTES: usize = 8 << 20;
 
-/// Rows that could not be put on disk stay in memory, and are put there no sooner than after this.
+/// Delay before a failed spill is retried. The rows stay in memory meanwhile.
 const PAUSE: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
 
-/// The rows of one input: the name and the description of their state, their columns, and those that are their key.
+/// Describes one input: the name and fingerprint of its state, its schema, and its key columns.
 #[derive(Clone)]
 pub(crate) struct Input {
     pub(crate) state: &'static str,
@@ -46,7 +48,7 @@ pub(crate) struct Input {
     pub(crate) keys: Vec<usize>,
 }
 
-/// What the windows of an operator have in common.
+/// The spill format and the memory budget that all windows of an operator share.
 pub(crate) struct Room {
     format: Arc<Format>,
     max_parallelism: u16,
@@ -55,7 +57,7 @@ pub(crate) struct Room {
     by_key: bool,
 }
 
-/// How rows are written: the number of the input, that of the row, and the row itself.
+/// The encoding of a spilled row: the input's index, the row's sequence number, and the row.
 struct Format(Vec<(Input, RowConverter)>);
 
 impl Room {
@@ -232,7 +234,7 @@ impl WindowRows {
             if !error.is_recoverable() {
                 return Err(error);
             }
-            notice::warn(format_args!("{error}. It stays in memory until the disk takes it"));
+            notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
             self.disk.rests_until = Some(Instant::now() + PAUSE);
         }
         Ok(())

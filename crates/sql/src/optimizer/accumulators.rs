@@ -1,7 +1,9 @@
-//! A user's aggregate function keeps accumulators where groups have no end.
+//! Optimizer rule that switches user-defined aggregate functions to their own accumulators in unbounded
+//! aggregations.
 //!
-//! It is bound as `f(ARRAY_AGG(ROW(x)))`, which is right wherever ARRAY_AGG is; but a group without a window would keep all its rows, and go through
-//! them for each new one. So there the aggregation calls a function that has accumulators itself.
+//! An aggregate UDF is bound as `f(ARRAY_AGG(ROW(x)))`, which is correct wherever ARRAY_AGG is. Without a
+//! window, however, each group would retain all its rows and rescan them for every new row. Such an
+//! aggregation therefore calls the UDF directly if it has accumulators.
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -1,6 +1,8 @@
-//! Only the columns that are needed flow. Each node [tells](crate::plan::columns) which these are.
+//! Column pruning (projection pushdown). Each node [declares](crate::plan::columns) the columns that it
+//! needs.
 //!
-//! Invariant: `prune(plan, needed)` gives exactly the columns `needed` of `plan`, which ascend.
+//! Invariant: `prune(plan, needed)` returns exactly the columns `needed` of `plan`; `needed` is in ascending
+//! order.
 
 use super::{calc_over, merged};
 use crate::plan::columns::Read;

@@ -1,7 +1,8 @@
-//! Filters go as far down as they mean the same there.
+//! Filter pushdown: moves predicates as close to the sources as their semantics allow.
 //!
-//! Invariant: no filter goes below what looks at other rows (a session window, a rank) unless it removes whole groups.
-//! Projections, joins and ranks take conditions in; all other nodes only [tell](crate::plan::columns) which may pass.
+//! Invariant: a filter is not pushed below an operator whose output depends on other rows (a session window,
+//! a rank), unless it removes whole groups. Projections, joins and ranks absorb predicates; all other nodes
+//! only [declare](crate::plan::columns) which predicates may be pushed through them.
 
 use arrow::array::AsArray;
 use arrow::datatypes::{Int32Type, Int64Type};
@@ -105,7 +106,7 @@ fn is_proctime(expr: &ScalarExpr) -> bool {
     matches!(expr, ScalarExpr::Call { function: "PROCTIME", .. })
 }
 
-/// Where the conditions of a join and those over it go.
+/// The predicates of a join and of the filters above it, partitioned by where they are evaluated.
 struct Split {
     /// Stays the join's condition.
     on: Vec<ScalarExpr>,

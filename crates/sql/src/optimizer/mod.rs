@@ -1,5 +1,6 @@
-//! Rewrites of the logical plan, each of which keeps its meaning: filters go down ([`filters`]), window functions melt
-//! into window aggregations ([`windows`]), functions of users get [`accumulators`], and only columns that are needed flow ([`columns`]).
+//! The optimizer: semantics-preserving rewrites of the logical plan. It pushes filters down ([`filters`]),
+//! merges window table functions into window aggregations ([`windows`]), switches aggregate UDFs to
+//! [`accumulators`], and prunes unused columns ([`columns`]).
 
 mod accumulators;
 mod columns;
@@ -54,7 +55,8 @@ fn merged(plan: Plan) -> Plan {
     }
 }
 
-/// Expressions are evaluated on the stacks of tasks, so projections that are deeper together than this stay apart.
+/// Maximum expression depth that merging two projections may produce. Expressions are evaluated recursively
+/// on the task's stack.
 const MAX_DEPTH: usize = 1_000;
 
 /// How deep the evaluation of any of these goes.

@@ -1,4 +1,6 @@
-//! A window function whose windows are only grouped by need not multiply its rows: the aggregation slices time itself.
+//! Optimizer rule that merges a window table function into the aggregation above it. If the windows are only
+//! used as grouping keys, the aggregation slices time itself, and rows need not be duplicated for each
+//! window.
 
 use super::calc_over;
 use crate::expr::ScalarExpr;

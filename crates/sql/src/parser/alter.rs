@@ -1,4 +1,4 @@
-//! `ALTER …` and `DROP …`.
+//! Parses `ALTER` and `DROP` statements.
 
 use sqlparser::tokenizer::Token;
 

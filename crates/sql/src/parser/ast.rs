@@ -1,6 +1,7 @@
-//! Flink's statements as data. Queries and expressions are `sqlparser`'s, with spans; the rest is ours.
+//! The AST of Flink SQL statements. Queries and expressions use `sqlparser`'s types, with spans; all other
+//! nodes are defined here.
 //!
-//! Invariant: the text of a statement (`Display`) parses to an equal statement; spans take no part in equality.
+//! Invariant: the text of a statement (`Display`) parses to an equal statement. Equality ignores spans.
 
 use std::ops::Range;
 
@@ -8,7 +9,7 @@ use sqlparser::ast::{Expr, Ident, ObjectName, Query};
 use sqlparser::tokenizer::Span;
 use streamkeeper_types::schema::DataType;
 
-/// A node with its place in the script.
+/// An AST node with its location in the script.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Spanned<T> {
     /// The node.
@@ -254,7 +255,7 @@ pub enum LikeStrategy {
     Overwriting,
 }
 
-/// A part of a table that `LIKE` can take over.
+/// A part of a table definition that `LIKE` can inherit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "Flink's keywords")]
 pub enum LikeFeature {
@@ -366,7 +367,7 @@ pub enum AlterTable {
     DropPartition { if_exists: bool, partition: Vec<PartitionValue> },
 }
 
-/// What `ALTER TABLE ADD | MODIFY (…)` names.
+/// The elements listed in `ALTER TABLE ADD | MODIFY (…)`.
 #[derive(Debug, Clone, PartialEq, Default)]
 #[allow(missing_docs, reason = "the fields carry the names of the clauses they hold")]
 pub struct TableElements {
@@ -527,7 +528,7 @@ pub struct Insert {
     pub on_conflict: Option<OnConflict>,
 }
 
-/// What is done with several rows of one primary key.
+/// How a sink handles multiple rows with the same primary key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnConflict {
     /// The last one counts.

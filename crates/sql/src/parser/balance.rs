@@ -1,5 +1,8 @@
-//! A chain of AND or OR, or of the values of a branch of CASE, leans to the left and is as deep as it is long, and whoever has a statement walks
-//! and drops it on a stack of his own. So very long chains become balanced trees. Invariant: they mean the same and print the same.
+//! Rebalances very long chains of AND, OR, or the values of a CASE branch. The parser builds them as
+//! left-deep trees, whose depth equals their length, and callers traverse and drop a statement recursively on
+//! their own stacks.
+//!
+//! Invariant: a balanced tree has the same semantics and prints the same text.
 
 use std::ops::ControlFlow;
 

@@ -1,4 +1,4 @@
-//! `CREATE …`.
+//! Parses `CREATE` statements.
 
 use sqlparser::tokenizer::Token;
 
@@ -6,7 +6,7 @@ use super::ast::*;
 use super::cursor::{Cursor, Result};
 use crate::error::SqlError;
 
-/// What stands between the parentheses of a table.
+/// The parenthesized elements of a table definition.
 #[derive(Default)]
 struct Elements {
     columns: Vec<ColumnDef>,
@@ -88,11 +88,11 @@ fn table(c: &mut Cursor, or_replace: bool, temporary: bool) -> Result<CreateTabl
     if let Some(column) = table.order.first().filter(|_| table.as_query.is_none()) {
         let name = &column.value;
         let message =
-            format!("column `{name}` needs a type; without one it is a column of a query behind AS");
+            format!("column `{name}` needs a type; only CREATE TABLE … AS SELECT allows columns without one");
         return Err(SqlError::validation(message, column.span));
     }
     if or_replace && table.as_query.is_none() {
-        return Err(c.expected("AS and a query, which CREATE OR REPLACE TABLE needs"));
+        return Err(c.expected("AS followed by a query, which CREATE OR REPLACE TABLE requires"));
     }
     Ok(table)
 }
@@ -115,7 +115,7 @@ fn elements(c: &mut Cursor) -> Result<Elements> {
             }
         };
         if is_duplicate {
-            return Err(SqlError::validation(format!("a table has one {what}; this is the second"), span));
+            return Err(SqlError::validation(format!("duplicate {what}: a table can have only one"), span));
         }
         if !c.token(&Token::Comma) {
             break;
@@ -145,7 +145,7 @@ pub(crate) fn primary_key(c: &mut Cursor) -> Result<PrimaryKey> {
     let name = if c.take(&["CONSTRAINT"]) { Some(c.ident()?) } else { None };
     if c.peek(&["UNIQUE"]) {
         return Err(SqlError::validation(
-            "Flink has no UNIQUE constraint; use PRIMARY KEY … NOT ENFORCED",
+            "Flink SQL does not support UNIQUE constraints; use PRIMARY KEY … NOT ENFORCED",
             c.span(),
         ));
     }
@@ -188,11 +188,11 @@ pub(crate) fn column(c: &mut Cursor) -> Result<(ColumnDef, Option<PrimaryKey>)> 
         return Err(c.expected("PRIMARY KEY"));
     } else if c.peek(&["UNIQUE"]) {
         return Err(SqlError::validation(
-            "Flink has no UNIQUE constraint; use PRIMARY KEY … NOT ENFORCED",
+            "Flink SQL does not support UNIQUE constraints; use PRIMARY KEY … NOT ENFORCED",
             c.span(),
         ));
     } else if c.peek(&["DEFAULT"]) {
-        return Err(SqlError::validation("Flink has no DEFAULT for columns", c.span()));
+        return Err(SqlError::validation("Flink SQL does not support DEFAULT values for columns", c.span()));
     }
     let comment = c.comment()?;
     Ok((ColumnDef { name, kind: ColumnKind::Physical(data_type), comment }, key))

@@ -1,4 +1,4 @@
-//! `sqlparser`'s parser with the small steps that Flink's statements are made of.
+//! A token cursor that wraps `sqlparser`'s parser, with helpers for parsing Flink's statements.
 
 use sqlparser::ast::{Expr, Ident, ObjectName, Query};
 use sqlparser::parser::Parser;
@@ -129,7 +129,7 @@ impl Cursor {
             self.parser.advance_token();
             return Ok(number);
         }
-        Err(self.expected("a whole number"))
+        Err(self.expected("a non-negative integer"))
     }
 
     pub(crate) fn expr(&mut self) -> Result<Expr> {
@@ -210,7 +210,7 @@ impl Cursor {
     /// `'key' = 'value'`.
     pub(crate) fn key_value(&mut self) -> Result<(String, String)> {
         if matches!(self.parser.peek_token_ref().token, Token::Word(_)) {
-            return Err(self.expected("a key in quotes, as in 'key' = 'value'"));
+            return Err(self.expected("a quoted key, as in 'key' = 'value'"));
         }
         let key = self.string()?;
         self.expect_token(&Token::Eq)?;

@@ -1,23 +1,24 @@
-//! Long chains of operators (`a OR b OR c …`) make deep trees without any bracket, and everything that walks a tree uses
-//! the stack. This bounds them before there is a tree.
+//! Limits the depth of expressions by scanning the tokens before they are parsed. Long operator chains (`a OR
+//! b OR c …`) produce deep trees without any parentheses, and every tree traversal is recursive.
 
 use sqlparser::tokenizer::{Token, TokenWithSpan, Word};
 
 use crate::error::SqlError;
 
-/// How deep a tree may be: brackets, and operators that lean on one another.
+/// Maximum tree depth, counting parentheses and chained operators.
 const MAX_DEPTH: usize = 700;
 
-/// Longer chains of AND or OR are balanced, and hardly deep.
+/// Longest AND or OR chain that stays left-deep. Longer chains are balanced, and add little depth.
 pub(super) const MAX_LEANING: usize = 500;
 
-/// The longest chain of AND or OR.
+/// Maximum length of an AND or OR chain.
 const MAX_JOINED: usize = 100_000;
 
-/// A set operation costs the stack as much as this many operators.
+/// A set operation uses as much stack as this many operators.
 const SET_WEIGHT: usize = 2;
 
-/// Operators seen at one level of brackets, by how weakly they bind: a weaker one begins the stronger ones anew.
+/// Operator counts at one level of parentheses, by precedence. An operator resets the counts of those with
+/// higher precedence.
 #[derive(Default, Clone, Copy)]
 struct Level {
     sets: usize,
@@ -61,8 +62,8 @@ pub(crate) fn check(tokens: &[TokenWithSpan]) -> Result<(), SqlError> {
         }
         if outer_depth + level.depth() > MAX_DEPTH {
             let message = format!(
-                "the statement is nested too deeply: more than {MAX_DEPTH} brackets and operators in one expression; split \
-                 it with views or WITH"
+                "the statement is nested too deeply: more than {MAX_DEPTH} parentheses and operators \
+                 in one expression; split it with views or WITH"
             );
             return Err(SqlError::parse(message, token.span));
         }

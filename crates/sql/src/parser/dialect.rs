@@ -1,7 +1,7 @@
-//! What `sqlparser` must know of Flink's lexical rules and expressions.
+//! The `sqlparser` dialect for Flink's lexical rules and expressions.
 //!
-//! Constructs that its AST has no node for are written in nodes it has, chosen so that their text is Flink's text again
-//! (see [`super::views`], which reads them back).
+//! Constructs that have no node in `sqlparser`'s AST are encoded in existing nodes, chosen so that they print
+//! as the original Flink SQL. [`super::views`] decodes them.
 
 use std::any::TypeId;
 
@@ -15,7 +15,7 @@ use sqlparser::keywords::Keyword;
 use sqlparser::parser::{Parser, ParserError};
 use sqlparser::tokenizer::{Token, Word};
 
-/// Flink SQL.
+/// The `sqlparser` dialect for Flink SQL.
 #[derive(Debug)]
 pub(crate) struct FlinkDialect;
 
@@ -135,7 +135,7 @@ impl Dialect for FlinkDialect {
     }
 }
 
-/// Functions elsewhere, which Flink does not have: there these are names of columns.
+/// Keywords that are functions in other dialects, but ordinary column names in Flink.
 const IS_NAME: &[Keyword] =
     &[Keyword::USER, Keyword::CURRENT_USER, Keyword::SESSION_USER, Keyword::CURRENT_CATALOG];
 
@@ -185,7 +185,7 @@ fn parse_bounds(parser: &mut Parser, precedence: u8) -> Result<(Expr, Expr), Par
     Ok((low, parser.parse_subexpr(precedence)?))
 }
 
-/// The operator between the values of a branch.
+/// The operator that joins the values of one CASE branch.
 pub(super) const OR_VALUE: &str = ",";
 
 /// The values in `CASE x WHEN 1, 2 THEN …`.

@@ -1,7 +1,7 @@
-//! Statements as text that parses to the same statement.
+//! Prints statements as SQL text that parses back to the same statement.
 //!
-//! `sqlparser` prints its own nodes; where that text is not Flink's (hints, WITHIN, quotes in strings), a copy of the
-//! tree is changed before it is printed.
+//! `sqlparser` prints its own nodes. Where its output is not valid Flink SQL (hints, WITHIN, quotes in
+//! strings), a copy of the tree is adjusted before printing.
 
 use std::fmt::{self, Display, Write as _};
 use std::ops::ControlFlow;
@@ -23,7 +23,8 @@ pub fn to_sql<T: Clone + VisitMut + Display>(node: &T) -> String {
     if text.contains(OPEN) { text.replace(OPEN, ") ").replace(&format!("{CLOSE})"), "") } else { text }
 }
 
-/// Around a clause that belongs behind the parenthesis it is printed in; no text of a user gets here unquoted.
+/// Opening marker of a clause that must be moved after the parentheses it is printed in. User text never
+/// appears here unquoted.
 const OPEN: char = '\u{1}';
 const CLOSE: char = '\u{2}';
 

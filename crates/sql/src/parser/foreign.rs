@@ -1,6 +1,6 @@
-//! Refuses clauses that `sqlparser` takes for the sake of other databases and Flink does not have.
+//! Rejects clauses of other SQL dialects that `sqlparser` accepts but Flink does not.
 //!
-//! Invariant: a query that leaves the parser has none of them, so nobody can forget to look.
+//! Invariant: a parsed query contains none of them, so later stages need no checks.
 
 use std::ops::ControlFlow;
 
@@ -20,7 +20,8 @@ pub(crate) fn check<T: Visit>(node: &T) -> Result<(), SqlError> {
     check.error.map_or(Ok(()), Err)
 }
 
-/// The error stands here, since what a visitor breaks with is on the stack of every level of the tree.
+/// Visitor that finds unsupported clauses. The error is stored here because a visitor's break value takes
+/// stack space at every level of the tree.
 struct Check {
     error: Option<SqlError>,
 }
@@ -40,7 +41,9 @@ impl Check {
 /// The first name whose condition holds is refused.
 fn refuse(span: impl Fn() -> Span, clauses: &[(bool, &str)]) -> ControlFlow<SqlError> {
     match clauses.iter().find(|(is_there, _)| *is_there) {
-        Some((_, name)) => ControlFlow::Break(SqlError::parse(format!("Flink SQL has no {name}"), span())),
+        Some((_, name)) => {
+            ControlFlow::Break(SqlError::parse(format!("Flink SQL does not support {name}"), span()))
+        }
         None => ControlFlow::Continue(()),
     }
 }
@@ -115,7 +118,7 @@ fn check_select(select: &Select) -> ControlFlow<SqlError> {
         || select.span(),
         &[
             (matches!(select.distinct, Some(Distinct::On(_))), "DISTINCT ON"),
-            (is_modified, "modifiers of SELECT other than DISTINCT"),
+            (is_modified, "SELECT modifiers other than DISTINCT"),
             (select.top.is_some(), "TOP; use LIMIT"),
             (select.exclude.is_some(), "EXCLUDE"),
             (select.into.is_some(), "SELECT … INTO; use INSERT INTO"),
@@ -138,7 +141,7 @@ fn check_select(select: &Select) -> ControlFlow<SqlError> {
                 check_wildcard(options, item)?
             }
             SelectItem::ExprWithAliases { .. } => {
-                refuse(|| item.span(), &[(true, "several aliases for a column")])?
+                refuse(|| item.span(), &[(true, "multiple aliases for a column")])?
             }
             SelectItem::UnnamedExpr(_) | SelectItem::ExprWithAlias { .. } => {}
         }
@@ -154,10 +157,10 @@ fn check_table_factor(factor: &TableFactor) -> ControlFlow<SqlError> {
         TableFactor::Table { version, partitions, json_path, sample, index_hints, args, .. } => &[
             (
                 version.as_ref().is_some_and(|v| !matches!(v, TableVersion::ForSystemTimeAsOf(_))),
-                "versions of a table but FOR SYSTEM_TIME AS OF",
+                "table versions other than FOR SYSTEM_TIME AS OF",
             ),
-            (!partitions.is_empty(), "PARTITION (…) behind a table of a query"),
-            (json_path.is_some(), "[…] behind a table"),
+            (!partitions.is_empty(), "PARTITION (…) after a table name in a query"),
+            (json_path.is_some(), "[…] after a table name"),
             (sample.is_some(), "TABLESAMPLE"),
             (!index_hints.is_empty(), "index hints"),
             (args.as_ref().is_some_and(|a| a.settings.is_some()), "SETTINGS"),
@@ -174,7 +177,7 @@ fn check_table_factor(factor: &TableFactor) -> ControlFlow<SqlError> {
             }
             &[]
         }
-        _ => &[(true, "such a table: PIVOT, UNPIVOT, JSON_TABLE, OPENJSON, XMLTABLE or SEMANTIC_VIEW")],
+        _ => &[(true, "PIVOT, UNPIVOT, JSON_TABLE, OPENJSON, XMLTABLE or SEMANTIC_VIEW")],
     };
     refuse(|| factor.span(), clauses)
 }
@@ -209,7 +212,9 @@ fn check_expr(expr: &Expr) -> ControlFlow<SqlError> {
         Expr::AtTimeZone { .. } => "AT TIME ZONE; use CONVERT_TZ or TIMESTAMP_LTZ",
         Expr::IsNormalized { .. } => "IS NORMALIZED",
         Expr::InUnnest { .. } => "IN UNNEST",
-        Expr::Struct { .. } | Expr::Dictionary(_) | Expr::Map(_) => "such a literal; use ROW(…) or MAP[…]",
+        Expr::Struct { .. } | Expr::Dictionary(_) | Expr::Map(_) => {
+            "this kind of literal; use ROW(…) or MAP[…]"
+        }
         Expr::Array(array) if !array.named => return ControlFlow::Continue(()),
         Expr::MatchAgainst { .. } => "MATCH … AGAINST",
         Expr::OuterJoin(_) => "(+)",
@@ -243,7 +248,7 @@ fn check_wildcard(options: &WildcardAdditionalOptions, item: &SelectItem) -> Con
         || options.opt_replace.is_some()
         || options.opt_rename.is_some()
         || options.opt_alias.is_some();
-    refuse(|| item.span(), &[(has_options, "EXCLUDE, EXCEPT, REPLACE or RENAME behind *")])
+    refuse(|| item.span(), &[(has_options, "EXCLUDE, EXCEPT, REPLACE or RENAME after *")])
 }
 
 fn check_join(join: &sqlparser::ast::Join) -> ControlFlow<SqlError> {
@@ -259,8 +264,8 @@ fn check_join(join: &sqlparser::ast::Join) -> ControlFlow<SqlError> {
             | J::FullOuter(_)
             | J::CrossJoin(_)
     );
-    let name =
-        "such a join; there are INNER, LEFT, RIGHT, FULL and CROSS JOIN, and IN and EXISTS for SEMI and ANTI";
+    let name = "this join type; use INNER, LEFT, RIGHT, FULL or CROSS JOIN, or IN and EXISTS for SEMI and \
+         ANTI joins";
     refuse(|| join.span(), &[(!is_flinks || join.global, name)])
 }
 
@@ -275,7 +280,7 @@ fn check_function(function: &Function) -> ControlFlow<SqlError> {
                 "parameters before the arguments of a function",
             ),
             (function.uses_odbc_syntax, "{fn …}"),
-            (is_subquery, "a subquery without brackets as an argument"),
+            (is_subquery, "a subquery without parentheses as an argument"),
         ],
     )
 }

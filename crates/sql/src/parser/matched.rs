@@ -1,5 +1,5 @@
-//! `(SELECT …) MATCH_RECOGNIZE (…)`: `sqlparser` reads MATCH_RECOGNIZE only behind a name. So it is given a function with the query as its
-//! argument, and what comes of it is made a query in brackets again.
+//! Parses `(SELECT …) MATCH_RECOGNIZE (…)`. `sqlparser` accepts MATCH_RECOGNIZE only after a table name, so
+//! the subquery is wrapped in a function call before parsing, and unwrapped afterwards.
 
 use std::ops::ControlFlow;
 
@@ -8,7 +8,7 @@ use sqlparser::tokenizer::{Token, TokenWithSpan};
 
 use super::tokens::{is_word, raw_word};
 
-/// No user can call it: a `:` is no part of a name.
+/// Name of the wrapper function. Users cannot call it, because an identifier cannot contain `:`.
 const QUERY: &str = "query:";
 
 /// Makes a function's argument of each query in brackets before MATCH_RECOGNIZE.

@@ -1,23 +1,30 @@
-//! Text to statements: Flink's grammar on `sqlparser`'s queries and expressions.
+//! The SQL parser: Flink's statement grammar on top of `sqlparser`'s queries and expressions.
 //!
-//! A script goes through these steps, each a file:
-//! - `tokens`: the tokens, with Flink's own forms rewritten to what `sqlparser` can take; `depth` bounds them, and `balance` the
-//!   depth of what comes of them;
-//! - [`parse_script`] (`script`): the statements, each with its place in the text;
-//! - `statement`, `create`, `alter` over `cursor`: Flink's statements, into the types of `ast`;
-//! - `dialect`: Flink's lexical rules, and expressions such as `MAP[…]`, `TABLE t PARTITION BY …`, `JSON_VALUE(…)`;
-//! - `types`: data types, as [`DataType`];
-//! - `views`: readers for constructs that stand in `sqlparser`'s tree in disguise: [`table_argument`], [`map_elements`],
-//!   [`clauses`];
-//! - `display`: a statement's text, which parses to an equal statement; [`to_sql`] for queries and expressions.
+//! A script passes through these stages:
 //!
-//! What the binder should know of the tree:
-//! - the type of a cast is `ast::DataType::Custom` with the whole type as its text: always read it by [`data_type`];
-//! - hints behind a table stand in `TableFactor::Table::with_hints`, one call each (`OPTIONS('k' = 'v')`);
-//! - `FROM TABLE(TUMBLE(…))` is `TableFactor::TableFunction`, `FROM TUMBLE(…)` a `TableFactor::Table` with `args`,
-//!   `LATERAL TABLE(f(x))` a `TableFactor::Function` named `TABLE`, and UNNEST a `TableFactor::UNNEST`;
-//! - all string literals are `Value::SingleQuotedString`, all binary ones `Value::HexStringLiteral`;
-//! - clauses of other databases that `sqlparser` accepts (TOP, PIVOT, LIMIT 1, 2, …) never get there: `foreign` refuses them.
+//! - `tokens`: tokenizes, and rewrites Flink-specific syntax to forms that `sqlparser` accepts; `depth`
+//!   limits the nesting depth, and `balance` rebalances long operator chains;
+//! - [`parse_script`] (`script`): splits the script into statements, each with its source location;
+//! - `statement`, `create`, `alter`, using `cursor`: parse Flink's statements into the types of `ast`;
+//! - `dialect`: Flink's lexical rules, and expressions such as `MAP[…]`, `TABLE t PARTITION BY …`,
+//!   `JSON_VALUE(…)`;
+//! - `types`: parses data types into [`DataType`];
+//! - `views`: accessors for constructs that are encoded in other nodes of `sqlparser`'s AST:
+//!   [`table_argument`], [`map_elements`], [`clauses`];
+//! - `display`: prints a statement as text that parses to an equal statement; [`to_sql`] prints queries and
+//!   expressions.
+//!
+//! AST conventions that the binder relies on:
+//!
+//! - the target type of a cast is `ast::DataType::Custom`, with the whole type as its text: always read it
+//!   with [`data_type`];
+//! - table hints are in `TableFactor::Table::with_hints`, one call each (`OPTIONS('k' = 'v')`);
+//! - `FROM TABLE(TUMBLE(…))` is `TableFactor::TableFunction`, `FROM TUMBLE(…)` a `TableFactor::Table` with
+//!   `args`, `LATERAL TABLE(f(x))` a `TableFactor::Function` named `TABLE`, and UNNEST a
+//!   `TableFactor::UNNEST`;
+//! - all string literals are `Value::SingleQuotedString`, and all binary literals `Value::HexStringLiteral`;
+//! - clauses of other dialects that `sqlparser` accepts (TOP, PIVOT, LIMIT 1, 2, …) never reach the binder:
+//!   `foreign` rejects them.
 mod alter;
 mod ast;
 mod balance;
@@ -67,7 +74,7 @@ pub fn data_type(ast: &AstType) -> Result<DataType, SqlError> {
     if end == tokens.len() {
         Ok(data_type)
     } else {
-        Err(SqlError::parse(format!("Flink has no data type {ast}"), span))
+        Err(SqlError::parse(format!("Flink SQL does not support the data type {ast}"), span))
     }
 }
 

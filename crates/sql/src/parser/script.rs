@@ -1,7 +1,7 @@
-//! A script: its statements, each with its place.
+//! Splits a script into statements, each with its source location.
 //!
-//! `;` ends a statement, but not inside of `STATEMENT SET BEGIN … END`. `BEGIN STATEMENT SET; …; END;` becomes one
-//! statement set when its END is there.
+//! `;` ends a statement, except inside `STATEMENT SET BEGIN … END`. `BEGIN STATEMENT SET; …; END;` becomes a
+//! single statement set if the script contains its END.
 
 use std::ops::Range;
 
@@ -144,7 +144,7 @@ fn end_of_set(tokens: &[TokenWithSpan], from: usize) -> Option<usize> {
     (from + 1..tokens.len()).find(is_end).map(|i| i + 1)
 }
 
-/// Byte offsets of lines and columns.
+/// Converts lines and columns to byte offsets.
 struct Places<'a> {
     text: &'a str,
     lines: Vec<usize>,

@@ -1,4 +1,4 @@
-//! The statement at the cursor, by its first words.
+//! Parses one statement, dispatching on its leading keywords.
 
 use std::ops::ControlFlow;
 
@@ -307,7 +307,7 @@ fn show(c: &mut Cursor) -> Result<Statement> {
         CreateTable | CreateView | CreateCatalog | CreateMaterializedTable | CreateModel | Partitions => {
             show.name = Some(c.name()?);
         }
-        Columns if !c.peek(&["FROM"]) && !c.peek(&["IN"]) => return Err(c.expected("FROM and a table")),
+        Columns if !c.peek(&["FROM"]) && !c.peek(&["IN"]) => return Err(c.expected("FROM and a table name")),
         CurrentCatalog | CurrentDatabase | Jars | Jobs | Modules | FullModules => {}
         _ => {
             if c.take(&["FROM"]) || c.take(&["IN"]) {
@@ -328,7 +328,7 @@ fn show(c: &mut Cursor) -> Result<Statement> {
     Ok(Statement::Show(show))
 }
 
-/// The words behind SHOW, longest first where one begins another.
+/// The keywords that can follow SHOW. Where one sequence is a prefix of another, the longer comes first.
 pub(crate) const SHOW: &[(&[&str], ShowKind)] = &[
     (&["CATALOGS"], ShowKind::Catalogs),
     (&["CURRENT", "CATALOG"], ShowKind::CurrentCatalog),

@@ -1,9 +1,10 @@
-//! From text to the tokens that `sqlparser` is given: comments go, Flink's own forms are rewritten, and what Flink has no
-//! token for is refused.
+//! Tokenizes SQL text for `sqlparser`: removes comments, rewrites Flink-specific syntax, and rejects tokens
+//! that Flink does not have.
 //!
-//! Rewritten: hints after a table (`t /*+ OPTIONS(…) */ AS x` becomes `t AS x WITH (OPTIONS(…))`), the types of casts (one
-//! word each, see [`super::data_type`]), `U&'…'`, `N'…'` and `_UTF16'…'` (plain strings), `TRIM(LEADING FROM …)` (what it trims is said), `WITHIN` of MATCH_RECOGNIZE (a
-//! last symbol of the pattern). Every new token keeps the span of what it replaces.
+//! The rewrites cover table hints (`t /*+ OPTIONS(…) */ AS x` becomes `t AS x WITH (OPTIONS(…))`), the target
+//! types of casts (one token each, see [`super::data_type`]), `U&'…'`, `N'…'` and `_UTF16'…'` (plain
+//! strings), `TRIM(LEADING FROM …)` (the trimmed character is made explicit), and `WITHIN` of MATCH_RECOGNIZE
+//! (appended to the pattern as a symbol). Every new token keeps the span of the text that it replaces.
 
 use sqlparser::keywords::Keyword;
 use sqlparser::tokenizer::{Span, Token, TokenWithSpan, Tokenizer, Whitespace, Word};
@@ -13,7 +14,7 @@ use super::matched;
 use super::types::parse_type;
 use crate::error::{ErrorKind, SqlError};
 
-/// What marks the WITHIN clause among the symbols of a pattern.
+/// Prefix of the pattern symbol that encodes the WITHIN clause.
 pub(crate) const WITHIN: &str = "WITHIN ";
 
 /// The tokens of the text without white space and comments; hints stay, as comments.
@@ -47,7 +48,7 @@ fn unfinished(message: &str) -> String {
         }
         m if m.contains("EOF while in a multi-line comment") => "this comment has no closing */".to_string(),
         m if m.starts_with("Expected close delimiter '`'") => {
-            "this name has no closing backquote (`)".to_string()
+            "this identifier has no closing backtick (`)".to_string()
         }
         m => m.to_string(),
     }
@@ -150,30 +151,30 @@ fn unescape(text: &str, escape: Option<&TokenWithSpan>) -> Option<String> {
 /// What to do about a character that no token begins with: word processors and web pages put some in the place of others.
 fn strange(found: char) -> String {
     let hint = match found {
-        '‘' | '’' | '‚' | '′' | '´' => "text stands in straight quotes ('…')",
+        '‘' | '’' | '‚' | '′' | '´' => "enclose strings in straight quotes ('…')",
         '“' | '”' | '„' | '″' | '«' | '»' => {
-            "text stands in straight single quotes ('…') and names in backquotes (`…`)"
+            "enclose strings in straight single quotes ('…') and identifiers in backticks (`…`)"
         }
         '‐' | '‑' | '–' | '—' | '−' => {
-            "write a minus sign (-), and two of them (--) before a comment"
+            "use an ASCII minus sign (-), or two (--) to start a comment"
         }
-        '，' | '；' | '（' | '）' | '：' | '＝' => "write the character of ASCII that it looks like",
+        '，' | '；' | '（' | '）' | '：' | '＝' => "use the equivalent ASCII character",
         _ => "remove it",
     };
     let is_unseen =
         found.is_control() || matches!(found, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
     match is_unseen {
         true => {
-            format!("Flink SQL has no character U+{:04X}, which cannot be seen; {hint}", u32::from(found))
+            format!("Flink SQL does not allow the invisible character U+{:04X}; {hint}", u32::from(found))
         }
-        false => format!("Flink SQL has no {found}; {hint}"),
+        false => format!("Flink SQL does not support {found}; {hint}"),
     }
 }
 
 /// Tokens that `sqlparser` knows from other databases.
 fn refuse_foreign(token: &Token, span: Span) -> Result<(), SqlError> {
     let hint = match token {
-        Token::DoubleQuotedString(_) => "text stands in 'single quotes' and names in `backquotes`",
+        Token::DoubleQuotedString(_) => "enclose strings in 'single quotes' and identifiers in `backticks`",
         Token::Char(found) => return Err(SqlError::parse(strange(*found), span)),
         Token::DoubleColon => "use CAST(… AS …)",
         Token::DoubleEq => "use =",
@@ -208,7 +209,7 @@ fn refuse_foreign(token: &Token, span: Span) -> Result<(), SqlError> {
         | Token::DollarQuotedString(_) => "remove it",
         _ => return Ok(()),
     };
-    Err(SqlError::parse(format!("Flink SQL has no {token}; {hint}"), span))
+    Err(SqlError::parse(format!("Flink SQL does not support {token}; {hint}"), span))
 }
 
 /// Makes one word of each type behind `CAST(… AS` and `RETURNING`.

@@ -1,14 +1,14 @@
-//! Data types: tokens of Flink's type grammar to [`DataType`].
+//! Parses Flink's data type grammar into [`DataType`].
 //!
-//! Invariant: a type that parses prints as a text that parses to the same type. Depth is bounded, so that a hostile type
-//! cannot overflow the stack of whoever walks it.
+//! Invariant: a parsed type prints as text that parses to the same type. Nesting depth is limited, so that a
+//! malicious type cannot overflow the stack during traversal.
 
 use sqlparser::tokenizer::{Span, Token, TokenWithSpan, Word};
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
 use crate::error::SqlError;
 
-/// Types nested deeper than this are refused.
+/// Maximum nesting depth of a data type.
 const MAX_DEPTH: usize = 32;
 
 /// Parses the type at `tokens[pos]`; returns it and the position behind it. Tokens hold no white space and no `>>`.
@@ -225,8 +225,8 @@ impl TypeParser<'_> {
                 scale = self.number()?;
                 if scale > precision {
                     let message = format!(
-                        "the scale {scale} of DECIMAL is greater than its precision {precision}; it is the number of \
-                         digits after the point"
+                        "the scale {scale} of DECIMAL is greater than its precision {precision}; the \
+                         scale is the number of digits after the decimal point"
                     );
                     return Err(SqlError::parse(message, span));
                 }
@@ -260,7 +260,8 @@ impl TypeParser<'_> {
             return Ok(true);
         }
         if self.words(&["WITH", "TIME", "ZONE"]) || self.words(&["WITH", "LOCAL", "TIME", "ZONE"]) {
-            let message = format!("Flink has no {name} WITH TIME ZONE; use TIMESTAMP_LTZ for an instant");
+            let message =
+                format!("Flink SQL does not support {name} WITH TIME ZONE; use TIMESTAMP_LTZ for an instant");
             return Err(SqlError::parse(message, span));
         }
         Ok(false)
@@ -305,11 +306,11 @@ impl TypeParser<'_> {
         let mut fields: Vec<Field> = Vec::new();
         loop {
             let span = self.span();
-            let Token::Word(word) = self.peek() else { return Err(self.expected("the name of a field")) };
+            let Token::Word(word) = self.peek() else { return Err(self.expected("a field name")) };
             let name = word.value.clone();
             self.pos += 1;
             if fields.iter().any(|f| f.name == name) {
-                return Err(SqlError::parse(format!("the ROW has two fields `{name}`"), span));
+                return Err(SqlError::parse(format!("duplicate field `{name}` in ROW type"), span));
             }
             let data_type = self.data_type(depth + 1)?;
             if matches!(self.peek(), Token::SingleQuotedString(_)) {
@@ -331,7 +332,7 @@ impl TypeParser<'_> {
             self.pos += 1;
             return Ok(number);
         }
-        Err(self.expected("a whole number"))
+        Err(self.expected("a non-negative integer"))
     }
 }
 

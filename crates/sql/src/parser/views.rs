@@ -1,4 +1,5 @@
-//! Readers for what Flink's grammar has and `sqlparser`'s tree has no node for (see [`super::dialect`]).
+//! Accessors for Flink constructs that have no node of their own in `sqlparser`'s AST. [`super::dialect`]
+//! encodes them.
 
 use sqlparser::ast::{BinaryOperator, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Value};
 

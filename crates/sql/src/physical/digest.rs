@@ -1,8 +1,10 @@
-//! The text of a plan that operator uids are made from, and by which equal parts are recognised.
+//! Computes the digest of a plan: the canonical text from which operator uids are derived, and by which
+//! identical subplans are recognized.
 //!
-//! Invariants: it names everything that the rows of a plan depend on, so two plans of the same text give the same rows; and
-//! it is written out here, by no `Debug` and no name that a user may change without changing rows, since a checkpoint
-//! can be restored only while the texts of its operators stay as they are.
+//! Invariants: the digest covers everything that a plan's rows depend on, so plans with equal digests produce
+//! the same rows. It is built explicitly here, without `Debug` output or names that a user can change without
+//! changing the rows, because a checkpoint can be restored only while the digests of its operators stay the
+//! same.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! How the inputs of an operator are distributed among its subtasks.
+//! Determines how the inputs of an operator are partitioned among its subtasks.
 //!
-//! Invariant: rows that must meet have equal values in the columns by which they are distributed. The graph and EXPLAIN
-//! both ask here.
+//! Invariant: rows that must be processed together have equal values in the partitioning columns. Both the
+//! job graph and EXPLAIN use this module.
 
 use crate::plan::changelog::is_changelog;
 use crate::plan::columns::Reach;

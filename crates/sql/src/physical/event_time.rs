@@ -1,7 +1,7 @@
-//! What the operators over a table do with its watermarks.
+//! Analyzes how the operators downstream of a table use its watermarks.
 //!
-//! Sources learn from it before which rows operators have to know the watermark ([`EventTimeUse`]): everywhere else it can come
-//! behind the batch, which then stays whole.
+//! The result ([`EventTimeUse`]) tells a source which rows a watermark must precede. Any other watermark can
+//! follow the batch, which then need not be split.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::plan::spec::WindowKind;
 use crate::plan::versions::rows_of_versions;
 use crate::plan::{Node, Plan};
 
-/// For which rows it matters whether a watermark comes before or behind them.
+/// The rows for which it matters whether a watermark comes before or after them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum EventTimeUse {
     /// For none.
@@ -31,7 +31,7 @@ pub(crate) enum EventTimeUse {
     Shown,
 }
 
-/// Which rows of a table may be too late for a watermark, or make others so.
+/// The rows of a table that can be late for a watermark, or can make other rows late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LateRows {
     /// Those that delete others.
@@ -46,7 +46,7 @@ pub(crate) enum LateRows {
     Any,
 }
 
-/// From here on all time zones are whole quarters of an hour away from UTC.
+/// Since 1973, all time zone offsets are multiples of 15 minutes.
 const YEAR_1973: Timestamp = 1_096 * 86_400_000;
 const QUARTER_MS: i64 = 15 * 60_000;
 
@@ -54,11 +54,11 @@ impl EventTimeUse {
     /// Any watermark may make rows late.
     pub(super) const ANY: Self = Self::Late { step_ms: 1, rows: LateRows::Touched };
 
-    /// Nobody knows what becomes of the rows.
+    /// The downstream use of the rows is unknown.
     pub(super) const UNKNOWN: Self = Self::Late { step_ms: 1, rows: LateRows::Unknown };
 
-    /// Behind so many rows of a split comes a watermark for joins: late rows find the partners of that many rows, however large the
-    /// batches are.
+    /// For joins, a watermark is emitted after this many rows of a split. Late rows then find their matches
+    /// among that many rows, regardless of the batch size.
     pub(super) const STEP_ROWS: usize = 8_192;
 
     /// Both.

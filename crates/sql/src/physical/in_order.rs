@@ -1,14 +1,15 @@
-//! Which tasks read their inputs in the order of event time: those that merge the rows of several tables, and those behind several subtasks
-//! that pass late rows on, or take rows back.
+//! Determines which tasks must read their inputs in event-time order: those that merge several tables, and
+//! those downstream of parallel subtasks that forward late rows or emit retractions.
 //!
-//! Invariant: a row is late by the rows before it in its own table, however fast the other tables are read, and however many subtasks its way
-//! leads through. So who is ahead waits for the others, which works only if all tables end.
+//! Invariant: whether a row is late depends only on the preceding rows of its own table, not on how fast
+//! other tables are read or how many subtasks the row passes through. An input that is ahead therefore waits
+//! for the others, which works only if all tables are bounded.
 
 use std::collections::BTreeSet;
 
 use streamkeeper_dataflow::graph::JobGraph;
 
-/// Operators that merge tables, by uid.
+/// The uids of the operators that merge tables.
 #[derive(Debug, Default)]
 pub(super) struct Merging {
     /// UNION ALL.

@@ -1,4 +1,4 @@
-//! MATCH_RECOGNIZE.
+//! Validates a MATCH_RECOGNIZE node and translates it to its operator.
 
 use sqlparser::tokenizer::Span;
 
@@ -31,7 +31,9 @@ impl Builder<'_> {
         }
         let proctime = input.schema[first.column].proctime;
         if proctime && order.len() > 1 {
-            return refused("Rows in the order of processing time have no equals that could be sorted");
+            return refused(
+                "Secondary sort keys are not supported when MATCH_RECOGNIZE is ordered by processing time",
+            );
         }
         let compiled = |expression: &Expression| {
             Ok::<_, SqlError>(Computed {

@@ -1,4 +1,4 @@
-//! Materialized tables in a job's graph: as its sink, as a source, and in a lookup join.
+//! Adds materialized tables to a job graph: as a sink, as a source, and in a lookup join.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::operators::materialized_table::{Follow, Keep, LookedUp, Reader, Reads
 use crate::plan::versions::row_key;
 use crate::plan::{Plan, Table, changelog};
 
-/// With more keys all rows are read.
+/// Maximum number of keys that are read by lookup. With more keys, the whole table is scanned.
 const MOST_KEYS: usize = 1 << 16;
 
 fn shape(table: &Table) -> Shape {
@@ -36,7 +36,7 @@ fn reader(table: &Table, shape: &Shape, columns: &[usize]) -> Reader {
     Reader::new(TableName { database: table.path[1].clone(), name: table.path[2].clone() }, shape, columns)
 }
 
-/// What a table needs of the changes of its query.
+/// What a materialized table requires of its query's changelog.
 pub(super) struct Needs {
     /// The old rows of updates: a new one may have another key.
     pub(super) old_rows: bool,
@@ -163,8 +163,8 @@ pub(super) fn looked_up(
         None => Err(SqlError::new(
             ErrorKind::Unsupported,
             format!(
-                "Materialized table '{}' is looked up by its primary key: compare each column of it with a value of the same type, or join without \
-                 FOR SYSTEM_TIME AS OF",
+                "A lookup join with materialized table '{}' must use its primary key: compare each \
+                 key column with a value of the same type, or join without FOR SYSTEM_TIME AS OF",
                 table.name()
             ),
         )),

@@ -1,7 +1,9 @@
-//! What the state of an operator means: by this another version of a query finds it again.
+//! Describes the semantics ("meaning") of an operator's state, so that a modified query can find and restore
+//! it.
 //!
-//! Invariants: it is told by the columns of tables that keys, functions and rows come from, and by no option of a table and no position that
-//! another column would shift. Who has the same meaning, at whatever level, writes its state in the same layout.
+//! Invariants: the description is derived from the table columns that keys, functions and rows originate
+//! from, never from table options or from positions that an added column would shift. Operators with the same
+//! description, at any level of detail, write their state in the same layout.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +20,11 @@ use crate::plan::join::{Strategy, classify};
 use crate::plan::spec::{AggregateCall, JoinKind, WindowKind};
 use crate::plan::{Node, Plan, Table, WindowSource, changelog, fields};
 
-/// More of what an operator does is cut off: each checkpoint and each leader holds it.
+/// Maximum length of an operator's description. It is truncated because every checkpoint and every leader
+/// stores it.
 const MAX_DESCRIPTION: usize = 300;
 
-/// Where the rows of a plan come from.
+/// The provenance of a plan's rows.
 struct Relation {
     /// Of each column, what it is computed from.
     columns: Vec<String>,

@@ -1,7 +1,9 @@
-//! From logical plans to the graph of a job: operators, exchanges between them, and chains where none is needed.
+//! The physical planner: translates logical plans into a job graph of operators, with exchanges where needed
+//! and chains elsewhere.
 //!
-//! Invariants: an operator's uid depends on what it does and on its inputs, never on the parallelism; where that has changed, an operator with
-//! state finds it by what it [means](meaning); equal parts of the plans of one job are computed once, and so each table is read once.
+//! Invariants: an operator's uid depends on its logic and its inputs, never on the parallelism. If the uid
+//! has changed, a stateful operator finds its state by its [semantics](meaning). Identical subplans within a
+//! job are computed once, so each table is read once.
 
 mod digest;
 pub(crate) mod distribution;
@@ -62,7 +64,7 @@ use crate::plan::sink::{Collect, SinkPlan};
 use crate::plan::table::{Metadata, StreamInput};
 use crate::plan::{Plan, Table, changelog};
 
-/// What the planner found out of a job.
+/// Properties of a job that the planner has derived.
 #[derive(Debug)]
 pub(crate) struct PlannedSinks {
     /// The configuration documents that it reads.
@@ -73,7 +75,7 @@ pub(crate) struct PlannedSinks {
     pub(crate) changelog: bool,
 }
 
-/// What the physical planner needs of the configuration.
+/// The configuration options that the physical planner uses.
 #[derive(Debug, Clone)]
 pub(crate) struct PhysicalConfig {
     pub(crate) parallelism: usize,
@@ -171,7 +173,7 @@ fn takes_final_rows(sink: &SinkPlan, config: &PhysicalConfig) -> bool {
         && sort::ends(&sink.plan, &config.base_dir) == Ok(true)
 }
 
-/// A query in a graph.
+/// A query that has been added to a job graph.
 pub(crate) struct PlannedQuery {
     /// Its rows come out here.
     pub(crate) port: Port<RecordBatch>,
@@ -465,8 +467,8 @@ impl Builder<'_> {
         let is_same = |v: &&Vertex| table.options.get("stream").is_some_and(|uid| v.operators.contains(uid));
         let Some(Vertex { parallelism, .. }) = vertex.filter(is_same) else {
             return Err(SqlError::catalog(format!(
-                "the stream of table `{}` belongs to another job, which was started already; drop the table and register a \
-                 stream of this job",
+                "the stream of table `{}` belongs to another job, which has already started; drop \
+                 the table and register a stream of this job",
                 table.name()
             )));
         };

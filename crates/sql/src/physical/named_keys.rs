@@ -1,4 +1,4 @@
-//! Keys of an exchange that can be shown, so that people are told which one is hot.
+//! Formats the keys of a hash exchange as text, so that hot keys can be reported to users.
 
 use arrow::array::RecordBatch;
 use serde_json::Value;
@@ -10,7 +10,7 @@ use streamkeeper_types::schema::Field;
 
 use crate::operators::keys::HashKeys;
 
-/// As [`HashKeys`], with a text for each key.
+/// Like [`HashKeys`], but can also format each key as text.
 pub(super) struct NamedKeys(pub(super) HashKeys);
 
 impl KeySelector<RecordBatch> for NamedKeys {

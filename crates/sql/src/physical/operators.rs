@@ -1,4 +1,4 @@
-//! Each node of a plan as an operator.
+//! Translates each plan node to its operator.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -77,8 +77,9 @@ impl Builder<'_> {
                         return Err(SqlError::new(
                             ErrorKind::Validation,
                             format!(
-                                "{} of rows that are updated, in {}: the old and the new row of an update could see \
-                                 different values; use it before the aggregation or join",
+                                "{} is not allowed on updating input, in {}: the old and the new row \
+                                 of an update could see different values; use it before the \
+                                 aggregation or join",
                                 if watermark { "CURRENT_WATERMARK" } else { "CONFIG" },
                                 describe(plan)
                             ),
@@ -130,8 +131,8 @@ impl Builder<'_> {
                     WindowSource::Attached { .. } if window.ltz && self.ctx.time_zone != Zone::UTC => {
                         return Err(SqlError::new(
                             ErrorKind::Unsupported,
-                            "aggregating windows of a TIMESTAMP_LTZ again is not supported yet in a \
-                             table.local-time-zone other than UTC",
+                            "a second window aggregation over windows of a TIMESTAMP_LTZ is not \
+                             supported yet if table.local-time-zone is not UTC",
                         ));
                     }
                     WindowSource::Attached { start, end } => {

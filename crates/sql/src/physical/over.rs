@@ -1,4 +1,5 @@
-//! OVER, and the first row of each key by time. What Flink refuses of a stream is refused here, in its words.
+//! Translates OVER aggregations and keep-first deduplication to operators. What Flink rejects in streaming
+//! mode is rejected here, with the same messages.
 
 use sqlparser::tokenizer::Span;
 

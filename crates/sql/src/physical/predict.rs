@@ -1,4 +1,4 @@
-//! ML_PREDICT as an operator.
+//! Translates an ML_PREDICT node to its operator.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! What a source is told of a filter behind it: comparisons of its columns with constants. The filter stays where it is.
+//! Filter pushdown into sources: extracts the comparisons of columns with constants from a downstream filter.
+//! The filter itself stays in the plan.
 
 use arrow::array::{Array, ArrayRef};
 use arrow::compute::cast;
@@ -12,7 +13,7 @@ pub(super) fn filters(condition: &ScalarExpr, columns: &[usize]) -> Vec<Filter> 
     conjuncts(condition).iter().filter_map(|condition| comparison(condition, columns)).collect()
 }
 
-/// A column that has one of some values.
+/// A predicate that restricts a column to a list of values.
 pub(super) struct Listed {
     pub(super) column: usize,
     /// Each an array of one.

@@ -1,6 +1,6 @@
-//! What the plans of one job have in common is done once.
+//! Subplan reuse: parts that the plans of a job have in common are computed once.
 //!
-//! Invariant: two parts with the same [digest](super::digest) give the same rows, and are made once.
+//! Invariant: two subplans with the same [digest](super::digest) produce the same rows, and are built once.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The end of an INSERT: what its table needs of the rows, and what takes them.
+//! Plans the sink of an INSERT: enforces the table's requirements on the rows, and adds the writer.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Order and limits of a result. What can be ordered must end, or be ordered by a time that the watermark speaks of.
+//! Plans ORDER BY and LIMIT. Sorted input must be bounded, or be ordered by an event-time attribute.
 
 use std::time::Duration;
 
@@ -143,10 +143,11 @@ impl Builder<'_> {
             order.first().is_some_and(|key| !key.descending && input.schema[key.column].rowtime);
         let by_time = endless.is_some() && first_is_time && !changelog && offset == 0 && fetch.is_none();
         if let Some(table) = endless.filter(|_| !by_time && (changelog || !order.is_empty())) {
-            let clause = if order.is_empty() { "OFFSET of rows that are updated" } else { "ORDER BY" };
+            let clause = if order.is_empty() { "OFFSET on updating input" } else { "ORDER BY" };
             let message = format!(
-                "{clause}: the rows of table '{}' do not end, so that the first ones are never known. With a LIMIT those of each moment are; \
-                 rows that are not updated can be sorted by their event time, ascending; or rank them within windows, or read a table that ends",
+                "{clause}: table '{}' is unbounded, so the first rows are never final. Add a LIMIT \
+                 to get a continuously updated Top-N, sort insert-only rows by ascending event time, \
+                 rank rows within windows, or read a bounded table",
                 table.name()
             );
             return Err(SqlError::validation(message, Span::empty()));

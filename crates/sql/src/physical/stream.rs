@@ -1,4 +1,4 @@
-//! A chain of operators that is still open at its end.
+//! An operator chain under construction, to which further operators can be appended.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::operators::keys::HashKeys;
 use crate::plan::Plan;
 use crate::plan::changelog::is_changelog;
 
-/// What a chain begins with.
+/// The start of a chain.
 pub(crate) enum Head {
     /// The end of a vertex that is in the graph already.
     Port(Port<RecordBatch>),
@@ -38,7 +38,7 @@ pub(crate) struct Stream {
     pub(crate) uid: String,
 }
 
-/// Rows find their subtask by the hash of these columns; of none: all go to one subtask.
+/// Hash partitioning by these columns. With no columns, all rows go to one subtask.
 #[derive(Debug, Clone)]
 pub(crate) struct Hash(pub(crate) Vec<usize>);
 

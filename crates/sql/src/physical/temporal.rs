@@ -1,4 +1,4 @@
-//! Temporal and lookup joins.
+//! Translates temporal joins and lookup joins to operators.
 
 use streamkeeper_connectors::table::{ScanRequest, create_lookup};
 
@@ -39,8 +39,9 @@ impl Builder<'_> {
             return Err(SqlError::new(
                 ErrorKind::Unsupported,
                 format!(
-                    "A temporal join with the last rows of a key by their event time, by more than an equality with that key, is \
-                     not supported yet (put the rest into WHERE): {}",
+                    "A temporal join with a view that is deduplicated by event time is not supported \
+                     yet with conditions other than equality on the deduplication key (move the \
+                     others to WHERE): {}",
                     describe(plan)
                 ),
             ));
@@ -110,7 +111,7 @@ impl Builder<'_> {
             }
             _ => Err(SqlError::new(
                 ErrorKind::Unsupported,
-                format!("{} cannot be looked up in", describe(plan)),
+                format!("{} does not support lookups", describe(plan)),
             )),
         }
     }

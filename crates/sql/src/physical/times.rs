@@ -1,6 +1,8 @@
-//! Where event time ends: the rows of a regular join come in any order, so that no watermark speaks of their times.
+//! Tracks where event-time attributes are lost: a regular join emits rows in arbitrary order, so watermarks
+//! no longer apply to their timestamps.
 //!
-//! Invariant: no operator that waits for watermarks gets a time that a regular join has given.
+//! Invariant: no operator that waits for watermarks receives a time attribute that has passed through a
+//! regular join.
 
 use sqlparser::tokenizer::Span;
 
@@ -31,8 +33,8 @@ pub(super) fn materialize(plan: Plan, waits: bool) -> Result<(Plan, Vec<bool>), 
     let is_lost = |column: usize| inputs.get(column).copied().unwrap_or(false);
     if plan.node.waits_for().is_some_and(is_lost) {
         return Err(SqlError::validation(
-            "A time that comes out of a regular join of rows that do not end is no event-time attribute any more: make windows before \
-             the join, or join within an interval of time",
+            "A regular join of unbounded inputs does not preserve event-time (rowtime) attributes: \
+             apply windows before the join, or use an interval join",
             Span::empty(),
         ));
     }

@@ -1,4 +1,4 @@
-//! Operators over unbounded groups and collections: `GROUP BY` without windows, and `UNNEST`.
+//! Translates `GROUP BY` without windows, and `UNNEST`, to operators.
 
 use std::time::Duration;
 

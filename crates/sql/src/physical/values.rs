@@ -1,4 +1,4 @@
-//! VALUES as a source: one split, which the first reader that asks gets.
+//! The source for VALUES. It has a single split, which is assigned to the first reader that requests one.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::OperatorResult;
@@ -8,7 +8,7 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::operators::one_split::one_split;
 
-/// Constant rows.
+/// A source of constant rows.
 #[derive(Debug)]
 pub(crate) struct ValuesSource {
     pub(crate) rows: RecordBatch,

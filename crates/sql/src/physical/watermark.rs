@@ -1,9 +1,10 @@
-//! `WATERMARK FOR ts AS expression` on the batches of a source.
+//! Generates watermarks from `WATERMARK FOR ts AS expression` for the batches of a source.
 //!
-//! Invariant: which rows are late, and what CURRENT_WATERMARK shows, depends on the rows before them in their split, and
-//! neither on where batches end nor on the clock. As in Flink a watermark follows a row that moves it on by more than
-//! `pipeline.auto-watermark-interval`. Smaller steps, which Flink sends when a timer fires, wait for a row that makes them larger:
-//! with a timer the answer would depend on how fast the rows come. In unbounded tables every step counts at once.
+//! Invariant: which rows are late, and the value of CURRENT_WATERMARK, depend only on the preceding rows of
+//! the split, not on batch boundaries or the wall clock. As in Flink, a watermark is emitted after a row that
+//! advances it by more than `pipeline.auto-watermark-interval`. Flink emits smaller advances on a timer; here
+//! they are deferred until they exceed the interval, because a timer would make results depend on the input
+//! rate. For unbounded tables, every advance takes effect immediately.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use super::event_time::{EventTimeUse, LateRows};
 use crate::expr::{ColumnarValue, ExprRef};
 use crate::operators::calc::missing_row_kind;
 
-/// The largest value of an expression so far; rows for which it is NULL say nothing about time.
+/// A watermark strategy that tracks the maximum of an expression. Rows for which the expression is NULL are
+/// ignored.
 #[derive(Debug, Clone)]
 pub(crate) struct ExpressionWatermark {
     pub(crate) expression: ExprRef,
@@ -62,7 +64,7 @@ impl WatermarkStrategy<RecordBatch> for ExpressionWatermark {
     }
 }
 
-/// The watermarks of one split.
+/// Generates the watermarks of one split.
 struct Generator {
     expression: ExprRef,
     time: Option<ExprRef>,
@@ -114,7 +116,7 @@ fn evaluate(expression: &ExprRef, batch: &RecordBatch) -> OperatorResult<ArrayRe
 /// Times by which rows are late that delete others, and no other rows are.
 fn deletions_as_late(batch: &RecordBatch, column: usize) -> OperatorResult<Vec<i64>> {
     let kinds = batch.columns().get(column).and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
-    let kinds = kinds.ok_or_else(|| missing_row_kind("a table of changes"))?;
+    let kinds = kinds.ok_or_else(|| missing_row_kind("a changelog source"))?;
     Ok(kinds.values().iter().map(|kind| if *kind == DELETE { MIN_WATERMARK } else { i64::MAX }).collect())
 }
 
@@ -140,7 +142,7 @@ fn millis(array: &ArrayRef, rows: usize) -> OperatorResult<Cow<'_, [i64]>> {
     Ok(if values.len() == rows { (0..rows).map(value).collect() } else { vec![value(0); rows].into() })
 }
 
-/// The watermark behind the rows so far.
+/// The watermark after the rows that have been read so far.
 struct Running {
     watermark: Timestamp,
     interval_ms: i64,

@@ -1,4 +1,4 @@
-//! `scan.watermark.…`: how a table's watermarks are told, whatever its connector.
+//! Parses the `scan.watermark.…` table options, which control watermark emission for any connector.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::plan::Table;
 
 const BEGIN: &str = "scan.watermark.";
 
-/// What the options of a table say; what they do not say is as the configuration has it.
+/// A table's watermark options. Unset options fall back to the session configuration.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct WatermarkOptions {
     /// Every row that moves the watermark tells it.
@@ -65,8 +65,8 @@ pub(super) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOption
             "alignment.update-interval" => update_interval = duration()?,
             _ => {
                 return Err(wrong(
-                    "there is no such option; there are emit.strategy, emit.on-event.gap, idle-timeout, alignment.group, \
-                     alignment.max-drift and alignment.update-interval",
+                    "unknown option; supported options are emit.strategy, emit.on-event.gap, \
+                     idle-timeout, alignment.group, alignment.max-drift and alignment.update-interval",
                 ));
             }
         }
@@ -76,7 +76,8 @@ pub(super) fn read(table: &Table, warnings: &Warnings) -> Result<WatermarkOption
         (None, None) => None,
         _ => {
             let message = format!(
-                "table `{}`: '{BEGIN}alignment.group' and '{BEGIN}alignment.max-drift' belong together",
+                "table `{}`: '{BEGIN}alignment.group' and '{BEGIN}alignment.max-drift' must be set \
+                 together",
                 table.name()
             );
             return Err(SqlError::new(ErrorKind::Configuration, message));

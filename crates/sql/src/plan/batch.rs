@@ -1,6 +1,8 @@
-//! Batch mode: all rows are there before a result is given, and only final ones are.
+//! Adapts a plan to batch mode, in which all input is read before any result is emitted, and only final
+//! results are emitted.
 //!
-//! Streaming plans mean the same rows in the end. What has to be final before others use it is held by a [`Node::Sort`] without an order.
+//! A streaming plan converges to the same rows. Where a downstream operator needs final rows, a
+//! [`Node::Sort`] without sort keys buffers them.
 
 use super::changelog::is_changelog;
 use super::{Node, Plan};

@@ -1,4 +1,4 @@
-//! Changelog modes: which relations update rows that they gave before.
+//! Changelog mode inference: determines which relations update or delete rows that they have emitted.
 
 use super::{Node, Plan};
 use crate::plan::spec::{JoinKind, SortKey};

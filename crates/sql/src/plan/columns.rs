@@ -1,14 +1,16 @@
-//! What a node tells of its columns: which it reads, which it passes on, which it can do without, and which rows meet in it.
+//! Column metadata of plan nodes: which columns a node reads, forwards or can drop, and which input rows each
+//! output row depends on.
 //!
-//! Pruning, filters, event time and the exchange between subtasks ask here, so that a new kind of node is nothing new to them.
+//! Column pruning, filter pushdown, event-time analysis and partitioning all use this module, so they need no
+//! changes for a new kind of node.
 //!
-//! Invariant: a position of the operands counts their columns side by side, as the condition of a join does.
+//! Invariant: input positions index the concatenated columns of all inputs, as in a join condition.
 
 use super::{Node, Plan, WindowSource};
 use crate::expr::ScalarExpr;
 use crate::plan::spec::{AggregateCall, SortKey, WindowKind};
 
-/// Where a node names columns.
+/// A node's reference to input columns.
 pub(crate) enum Read<'a> {
     /// One of the operand with this number, by its position there.
     Column(usize, &'a mut usize),
@@ -18,7 +20,7 @@ pub(crate) enum Read<'a> {
     All,
 }
 
-/// Which rows of its input a row of the result depends on.
+/// The input rows that an output row depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach<'a> {
     /// It is one of them, and all of them are given.

@@ -1,7 +1,7 @@
-//! Subqueries that read columns of the query around them, taken apart: a plan that reads none, and the conditions by which its rows belong to a row
-//! outside.
+//! Decorrelates subqueries: splits a correlated subquery into an uncorrelated plan and the conditions that
+//! join its rows to the outer row.
 //!
-//! Invariant: the plan begins with the columns that it had; those that the conditions need are behind them.
+//! Invariant: the plan's original columns come first, followed by the columns that the conditions need.
 
 use streamkeeper_types::schema::TypeKind;
 
@@ -11,7 +11,7 @@ use crate::error::SqlError;
 use crate::expr::{ScalarExpr, and_all, call, conjuncts, literal_bigint, literal_null};
 use crate::plan::spec::{AggregateFunction, JoinKind};
 
-/// A plan that stands for itself.
+/// A subquery plan without outer references, and the conditions that join it to the outer query.
 pub(crate) struct Free {
     pub(crate) plan: Plan,
     /// Over its columns and [`ScalarExpr::Outer`].
@@ -22,7 +22,7 @@ pub(crate) struct Free {
 
 fn refused(what: &str) -> SqlError {
     SqlError::unsupported(
-        format!("A subquery that uses a column of the query around it {what}"),
+        format!("A correlated subquery that references an outer column {what}"),
         sqlparser::tokenizer::Span::empty(),
     )
 }
@@ -197,8 +197,7 @@ pub(crate) fn equalities(on: &[ScalarExpr]) -> Result<(Vec<ScalarExpr>, Vec<Scal
         }
     });
     let sides: Option<Vec<_>> = sides.collect();
-    let sides =
-        sides.ok_or_else(|| refused("in a condition that is no equality, below an aggregate or a limit"))?;
+    let sides = sides.ok_or_else(|| refused("in a non-equality condition below an aggregate or a limit"))?;
     Ok(sides.into_iter().unzip())
 }
 

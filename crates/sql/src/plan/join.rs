@@ -1,4 +1,4 @@
-//! Which join a join is: of windows, within an interval of event time, or a regular one.
+//! Classifies a join as a window join, an interval join or a regular join.
 
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::Int64Type;
@@ -8,7 +8,8 @@ use crate::expr::ScalarExpr;
 use crate::plan::spec::{JoinKind, WindowProperty};
 use crate::plan::{Node, Plan};
 
-/// A join with its condition taken apart. Positions of the right side count from its own first column.
+/// A join's strategy, equi-join keys and residual condition. Right-side indices are relative to the right
+/// input.
 #[derive(Debug, Clone)]
 pub(crate) struct Classified {
     pub(crate) strategy: Strategy,
@@ -18,7 +19,7 @@ pub(crate) struct Classified {
     pub(crate) residual: Vec<ScalarExpr>,
 }
 
-/// How rows find their partners.
+/// The join algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Strategy {
     Window { left: (usize, usize), right: (usize, usize) },

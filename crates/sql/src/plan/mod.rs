@@ -1,9 +1,10 @@
-//! The logical plan: a tree of relational operators whose expressions are bound to the positions of their input.
+//! The logical plan: a tree of relational operators whose expressions reference input columns by position.
 //!
-//! Invariant: a column that is a copy of an input column keeps its time attribute and its window role; whatever is
-//! computed from it loses both. So windows and event time are recognised through any number of renaming projections.
+//! Invariant: a column that is a copy of an input column keeps its time attribute and its window role; a
+//! computed column loses both. Windows and event time are therefore recognized through any number of renaming
+//! projections.
 //!
-//! A kind of node is a variant of [`Node`], which tells its inputs here and its columns in [`columns`].
+//! Each kind of node is a variant of [`Node`], and declares its inputs here and its columns in [`columns`].
 
 pub(crate) mod batch;
 pub(crate) mod changelog;
@@ -32,7 +33,7 @@ use crate::plan::spec::{
 };
 use crate::planning::spend;
 
-/// A text for each row kind.
+/// The mapping between operation codes and row kinds.
 pub(crate) type Codes = Vec<(String, i8)>;
 
 /// A column of a relation.
@@ -50,7 +51,7 @@ pub(crate) struct Column {
     pub(crate) window: Option<(WindowProperty, Window)>,
 }
 
-/// How the windows of a window column came to be.
+/// The window definition that produced a window column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Window {
     pub(crate) kind: WindowKind,
@@ -125,10 +126,11 @@ impl Clone for Plan {
     }
 }
 
-/// Operators that a row goes through one after the other: each calls the next, on the stack of a task.
+/// Maximum number of operators on a path through the plan. Chained operators call each other on the task's
+/// stack.
 const MAX_HEIGHT: usize = 500;
 
-/// What an operator does.
+/// The kinds of relational operator, with their parameters and inputs.
 #[derive(Debug, Clone)]
 pub(crate) enum Node {
     /// Reads the physical columns `columns` of a table.
@@ -220,7 +222,7 @@ pub(crate) enum Node {
     Sort { input: Box<Plan>, order: Vec<SortKey>, offset: u64, fetch: Option<u64> },
 }
 
-/// Where a window aggregation takes its windows from.
+/// How a window aggregation assigns rows to windows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WindowSource {
     /// Columns with the bounds.
@@ -300,8 +302,8 @@ impl Plan {
             return Ok(());
         }
         let message = format!(
-            "the query has more than {MAX_HEIGHT} operators one after the other; write what some of them give to a table, and read \
-             that in another job"
+            "the query has more than {MAX_HEIGHT} consecutive operators; write an intermediate \
+             result to a table, and read it in another job"
         );
         Err(SqlError::new(ErrorKind::Validation, message))
     }

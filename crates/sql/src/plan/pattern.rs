@@ -1,4 +1,5 @@
-//! What MATCH_RECOGNIZE looks for, and what it tells of it. Columns are those of the node's input.
+//! The pattern, conditions and measures of a MATCH_RECOGNIZE plan node. Column indices refer to the node's
+//! input.
 
 use streamkeeper_types::schema::DataType;
 
@@ -22,7 +23,7 @@ pub(crate) enum Condition {
     Of(Expression),
 }
 
-/// An expression whose columns are references.
+/// An expression whose columns are references to the rows of a match.
 #[derive(Debug, Clone)]
 pub(crate) struct Expression {
     pub(crate) expr: ScalarExpr,
@@ -65,7 +66,7 @@ pub struct Element {
     pub greedy: bool,
 }
 
-/// Where the search goes on behind a match.
+/// The AFTER MATCH SKIP strategy: where matching resumes after a match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Skip {
     /// Behind its last row.
@@ -78,7 +79,7 @@ pub enum Skip {
     ToLast(usize),
 }
 
-/// Something that is read of a match. Columns are those of the operator's input.
+/// A reference to the rows of a match. Column indices refer to the operator's input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {
     /// Of the rows of this variable; `None`: of all.
@@ -87,7 +88,7 @@ pub struct Reference {
     pub what: Read,
 }
 
-/// What is read.
+/// The value that a reference reads from a match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Read {
     /// A column of the first row, or so many behind it.

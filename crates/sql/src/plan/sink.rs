@@ -28,7 +28,7 @@ pub(crate) struct SinkPlan {
     pub(crate) collect: Option<Collect>,
 }
 
-/// Who takes the rows of a SELECT.
+/// The destination of the rows of a SELECT.
 #[derive(Debug, Clone)]
 pub(crate) enum Collect {
     /// Somebody in this process, from all subtasks.

@@ -1,4 +1,5 @@
-//! What each operator needs to know. Column indices refer to the operator's input without the row-kind column.
+//! Operator specifications, which the planner builds. Column indices refer to the operator's input without
+//! the row-kind column.
 
 use std::sync::Arc;
 
@@ -262,8 +263,8 @@ pub struct IntervalJoinSpec {
     pub upper_ms: i64,
 }
 
-/// Join with the versions of the right: a left row waits until the watermark has reached its time, and then meets, of its key,
-/// the version that was the newest at that time. Inner or left.
+/// Event-time temporal join, inner or left. A left row is buffered until the watermark reaches its time, and
+/// is then joined with the version of its key that was valid at that time.
 #[derive(Debug, Clone)]
 pub struct TemporalJoinSpec {
     /// Keys, condition, output.
@@ -280,7 +281,7 @@ pub struct TemporalJoinSpec {
     pub last_rows: bool,
 }
 
-/// Join of insert-only rows with a table as it is when they come. Inner or left.
+/// Lookup join, inner or left: joins insert-only rows with the contents of a table at their arrival.
 #[derive(Clone)]
 pub struct LookupJoinSpec {
     /// Keys, condition, output. Its right are the rows of the table that are looked up.
@@ -293,7 +294,7 @@ pub struct LookupJoinSpec {
     pub asks_by: Option<Vec<usize>>,
 }
 
-/// Regular join: keeps both inputs; takes and gives changelogs.
+/// Regular join: stores both inputs; consumes and produces changelogs.
 #[derive(Debug, Clone)]
 pub struct RegularJoinSpec {
     /// Keys, condition, output.

@@ -1,4 +1,4 @@
-//! A table as the planner sees it: its catalog entry with types and expressions bound.
+//! A resolved table for the planner: its catalog entry, with types and expressions bound.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use streamkeeper_types::schema::Field;
 use crate::catalog::materialized;
 use crate::expr::ScalarExpr;
 
-/// The option that says how a materialized table is read: as it is at one moment, or as its rows and what becomes of them.
+/// Option that selects how a materialized table is read: as a snapshot, or as a snapshot followed by its
+/// changes.
 pub(crate) const SCAN_MODE: &str = "scan.mode";
 pub(crate) const SNAPSHOT: &str = "snapshot";
 pub(crate) const CHANGES: &str = "changes";
@@ -42,7 +43,7 @@ pub(crate) struct Table {
     pub(crate) stream: Option<StreamInput>,
 }
 
-/// A stream that is a table's rows.
+/// The registered stream that provides a table's rows.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StreamInput {
     /// All physical columns, and the row kind.
@@ -62,7 +63,7 @@ pub(crate) struct TableColumn {
     pub(crate) is_physical: bool,
 }
 
-/// A column of the connector's metadata.
+/// A metadata column, whose values the connector provides.
 #[derive(Debug, Clone)]
 pub(crate) struct Metadata {
     /// Name and type.

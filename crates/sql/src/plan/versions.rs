@@ -1,4 +1,5 @@
-//! What a relation tells of versions: which columns identify a row, and how the versions of a temporal join come.
+//! Derives the unique key of a relation, and how the versioned table of a temporal join produces its row
+//! versions.
 
 use std::sync::Arc;
 

@@ -1,7 +1,9 @@
-//! Where a user's text is worked on: on a thread whose stack is deep enough for whatever the parser lets through, and within a
-//! limit of what a statement may grow to when its views, subqueries and functions are written out.
+//! Runs parsing and planning under resource limits: on a thread whose stack is large enough for any statement
+//! that the parser accepts, and with a limit on the size of a statement after its views, subqueries and
+//! functions are expanded.
 //!
-//! Invariant: the limit counts steps, not bytes or seconds, so every process that plans a statement gives the same answer.
+//! Invariant: the limit counts steps, not bytes or seconds, so every process that plans a statement reaches
+//! the same result.
 
 mod spare_stack;
 
@@ -12,10 +14,12 @@ use std::sync::{Mutex, PoisonError};
 use self::spare_stack::SpareStack;
 use crate::error::{ErrorKind, SqlError};
 
-/// Only what is used of it takes memory. A level of the deepest trees takes some kilobytes in a debug build.
+/// Stack size of the planner thread. Only touched pages use memory. In a debug build, each tree level takes a
+/// few kilobytes.
 const STACK_BYTES: usize = 256 << 20;
 
-/// Expressions and relations that are made, copied ones included; each takes some hundred bytes.
+/// Maximum number of expressions and relations that planning may create or copy. Each takes a few hundred
+/// bytes.
 const MAX_STEPS: usize = 4_000_000;
 
 thread_local! {
@@ -31,7 +35,8 @@ pub fn reserve_stack() {
     SPARE_STACK.reserve(STACK_BYTES);
 }
 
-/// Unwinds the thread when there are no steps left: what copies trees gives no results that could be errors.
+/// Panic payload that unwinds the planner thread at the step limit, because the code that copies trees cannot
+/// return errors.
 struct TooLarge;
 
 /// Does work on a user's text on a thread that has room for it. What is bounded within it shares its limit.
@@ -52,7 +57,7 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
     std::thread::scope(|scope| {
         let builder = || std::thread::Builder::new().name("planner".into()).stack_size(STACK_BYTES);
         let thread = SPARE_STACK.spawn(|| builder().spawn_scoped(scope, run)).map_err(|e| {
-            SqlError::new(ErrorKind::Configuration, format!("the system gives no thread to plan on: {e}"))
+            SqlError::new(ErrorKind::Configuration, format!("cannot start a thread for planning: {e}"))
         })?;
         let joined = thread.join();
         SPARE_STACK.replenish();
@@ -61,8 +66,9 @@ pub fn bounded<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, SqlError> 
             Err(panic) if panic.is::<TooLarge>() => Err(SqlError::new(
                 ErrorKind::Validation,
                 format!(
-                    "the statement is too large: written out, its views, subqueries and functions have more than {MAX_STEPS} \
-                     parts, or constants as large; do it in several jobs, or with smaller views"
+                    "the statement is too large: with its views, subqueries and functions expanded, \
+                     it has more than {MAX_STEPS} nodes, or constants of equivalent size; split it \
+                     into several jobs, or use smaller views"
                 ),
             )),
             Err(panic) => resume_unwind(panic),
@@ -102,7 +108,7 @@ mod tests {
         let spent = |steps| bounded(|| (0..4).for_each(|_| spend(steps)));
         assert_eq!(spent(MAX_STEPS / 4), Ok(()));
         let refused = spent(MAX_STEPS / 4 + 1).expect_err("too large");
-        assert!(refused.message.contains("4000000 parts"), "{refused}");
+        assert!(refused.message.contains("4000000 nodes"), "{refused}");
         // Its limit holds for all that is in it.
         let together = bounded(|| spent(MAX_STEPS / 4).and_then(|()| spent(1)));
         assert_eq!(together, Err(refused));

@@ -1,7 +1,8 @@
-//! COMPILE PLAN and EXECUTE PLAN: a job as a file, with all that it needs of the catalog.
+//! Implements COMPILE PLAN and EXECUTE PLAN: stores a job in a file, together with the catalog definitions
+//! that it needs.
 //!
-//! Flink writes the operators down, so that later versions run the same ones. Here operators find their state by what they mean, so that the
-//! statement and the definitions of its tables are enough.
+//! Flink serializes the operators, so that later versions run the same ones. Streamkeeper matches state to
+//! operators by their semantics, so the statement and the definitions of its tables are sufficient.
 
 use std::path::PathBuf;
 
@@ -12,9 +13,9 @@ use super::{Result, Session, StatementResult, unsupported};
 use crate::error::{ErrorKind, SqlError};
 use crate::parser::{Statement, parse_script};
 
-/// Of the file.
+/// Format version of the plan file.
 const VERSION: u32 = 1;
-/// A longer file is no plan.
+/// Maximum size of a plan file.
 const MAX_BYTES: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -59,7 +60,7 @@ impl Session {
         match private::write_new_for_all(&file, (text + "\n").as_bytes()) {
             Ok(true) => Ok(()),
             Ok(false) => Err(wrong(format!(
-                "cannot write the plan file '{path}': another one was written there just now"
+                "cannot write the plan file '{path}': another file was created there concurrently"
             ))),
             Err(e) => Err(wrong(format!("cannot write the plan file '{path}': {e}"))),
         }
@@ -70,14 +71,20 @@ impl Session {
         let file = self.plan_file(path);
         let read = std::fs::metadata(&file).and_then(|about| match about.len() {
             0..=MAX_BYTES => std::fs::read_to_string(&file),
-            length => Err(std::io::Error::other(format!("it has {length} bytes"))),
+            length => Err(std::io::Error::other(format!("its size of {length} bytes exceeds the limit"))),
         });
         let text = read.map_err(|e| wrong(format!("cannot read the plan file '{path}': {e}")))?;
         let plan: CompiledPlan = serde_json::from_str(&text).map_err(|e| {
-            wrong(format!("'{path}' is no plan of Streamkeeper's COMPILE PLAN: {e}. Flink's plans cannot be read: compile the statement here"))
+            wrong(format!(
+                "'{path}' is not a plan file written by Streamkeeper's COMPILE PLAN: {e}. Flink's plan \
+             files are not supported: compile the statement with Streamkeeper"
+            ))
         })?;
         if plan.version != VERSION {
-            return Err(wrong(format!("'{path}' was written by a later version ({})", plan.version)));
+            return Err(wrong(format!(
+                "plan file '{path}' has an unsupported format version ({}); it was written by a later release",
+                plan.version
+            )));
         }
         let mut session = Self::new(self.config.clone());
         session.set_base_directory(self.base_dir.clone());
@@ -89,7 +96,7 @@ impl Session {
             result = Some(session.execute_here(&statement.node)?);
         }
         self.warnings.append(&mut session.take_warnings());
-        result.ok_or_else(|| wrong(format!("'{path}' has no statement")))
+        result.ok_or_else(|| wrong(format!("plan file '{path}' contains no statement")))
     }
 
     fn plan_file(&self, path: &str) -> PathBuf {

@@ -1,4 +1,5 @@
-//! CREATE and ALTER of tables and views. The catalog takes a declaration once its columns have types.
+//! Executes CREATE and ALTER for tables and views. A definition is added to the catalog once the types of its
+//! columns are resolved.
 
 use sqlparser::ast::{ObjectName, Spanned};
 use streamkeeper_types::schema::Field;
@@ -75,8 +76,8 @@ impl Session {
             let kind = self.catalog.object(path).map_or("object", CatalogObject::kind);
             let statement = kind.to_uppercase();
             self.warnings.push(format!(
-                "the {kind} `{path}` exists already with another definition, which is kept: SHOW CREATE {statement} prints it, DROP {statement} \
-                 removes it"
+                "the {kind} `{path}` already exists with a different definition, which is left \
+                 unchanged: SHOW CREATE {statement} prints it, DROP {statement} removes it"
             ));
         }
     }

@@ -1,6 +1,8 @@
-//! The catalog as statements: what a catalog outside of the session keeps, and what a job needs of it.
+//! Converts catalog objects to and from DDL statements, to persist them outside the session and to include
+//! them in a job.
 //!
-//! Invariant: a definition that a session gives, another session takes, and gives again as the same text.
+//! Invariant: a definition that one session exports can be imported by another, which exports the same text
+//! again.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,7 +148,7 @@ impl Session {
     }
 }
 
-/// Reads what another catalog keeps.
+/// Parses the definitions in a persisted catalog.
 struct Reader {
     ctx: EvalContext,
     /// What relative paths are relative to.
@@ -164,20 +166,24 @@ impl Reader {
         let statement = parse_statement(&definition.statement)?.node;
         let (is_view, found, temporary) = match &statement {
             Statement::CreateTable(create) if create.like.is_some() => {
-                return Err(SqlError::catalog("a table is kept with all of its columns, without LIKE"));
+                return Err(SqlError::catalog(
+                    "a stored table definition must list all its columns and cannot use LIKE",
+                ));
             }
             Statement::CreateTable(create) => (false, &create.name.0, create.temporary),
             Statement::CreateMaterializedTable(create) => (false, &create.table.name.0, false),
             Statement::CreateView(create) => (true, &create.name, create.temporary),
-            _ => return Err(SqlError::catalog("the statement is no CREATE TABLE or CREATE VIEW")),
+            _ => return Err(SqlError::catalog("the stored statement is not CREATE TABLE or CREATE VIEW")),
         };
         if is_view != definition.is_view || temporary {
             let kind = if definition.is_view { "CREATE VIEW" } else { "CREATE TABLE" };
-            return Err(SqlError::catalog(format!("the statement is no {kind} of a permanent object")));
+            return Err(SqlError::catalog(format!(
+                "the stored statement is not a {kind} for a permanent object"
+            )));
         }
         let of = catalog.path_in(&path.parent(), found)?;
         if of != *path {
-            let message = format!("the statement is of {of}, not of {}.{}", path.database, path.object);
+            let message = format!("the stored statement defines {of}, not {}.{}", path.database, path.object);
             return Err(SqlError::catalog(message).at(found.span()));
         }
         let ctx = EvalContext { database: definition.database.clone(), ..self.ctx.clone() };
@@ -192,7 +198,7 @@ impl Reader {
                 Ok(Defined { object: CatalogObject::Table(table), unbound: None, uses: Vec::new() })
             }
             Statement::CreateView(create) => Ok(self.view(catalog, create, &ctx)),
-            _ => Err(SqlError::catalog("the statement is no CREATE TABLE or CREATE VIEW")),
+            _ => Err(SqlError::catalog("the stored statement is not CREATE TABLE or CREATE VIEW")),
         }
     }
 

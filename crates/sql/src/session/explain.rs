@@ -1,6 +1,7 @@
-//! EXPLAIN.
+//! Executes EXPLAIN.
 //!
-//! Invariant: it refuses what a run refuses, but that the files of a table are not there yet.
+//! Invariant: EXPLAIN rejects the same statements as execution does, except that a table's files need not
+//! exist yet.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Files as tables, by their names: `SELECT … FROM 'data.csv'`.
+//! Queries files directly by path, with an inferred schema: `SELECT … FROM 'data.csv'`.
 //!
-//! Invariant: such a table is an ordinary one, which a job takes along as a temporary one of the same name. Where it is there already, as in
-//! a cluster's processes, nothing is inferred again.
+//! Invariant: the file becomes an ordinary table, which a job carries as a temporary table of the same name.
+//! If that table already exists, as in a cluster's processes, the schema is not inferred again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::catalog::{Catalog, CatalogObject, CatalogTable, Column, ColumnSource,
 use crate::error::{ErrorKind, SqlError};
 use crate::parser::{Watermark, parse_expression};
 
-/// So many files of a directory may be the one that was meant.
+/// Maximum number of directory entries that are searched for a "did you mean" suggestion.
 const NEIGHBOURS: usize = 10_000;
 
 /// The table of the files at `path`, and its name in the catalog; no table: the catalog has another one of this name.
@@ -55,7 +55,8 @@ pub(super) fn find(
         SqlError::new(ErrorKind::Validation, message).at(span)
     })?;
     let message = format!(
-        "'{path}' stands here twice, and its OPTIONS make two tables of it: give both the same, or declare a table for one"
+        "'{path}' is referenced twice, with OPTIONS that define different tables: use the same \
+         OPTIONS for both, or declare a table for one of them"
     );
     let mut found = super::found(found);
     if found.told.insert(inferred.summary.clone()) {
@@ -117,16 +118,14 @@ fn not_there(catalog: &Catalog, name: &ObjectPath, path: &str, base_dir: &Path) 
         || files.iter().find(|found| found.starts_with(&format!("{file}."))).map(String::as_str);
     if let Some(near) = suggestion(file, files.iter().map(String::as_str)).or_else(with_another_end) {
         let directory = if path.contains('/') { format!("{directory}/") } else { String::new() };
-        return format!("There is no file '{path}'; did you mean '{directory}{near}'?");
+        return format!("File '{path}' not found; did you mean '{directory}{near}'?");
     }
     let tables = catalog.names(&name.parent());
     if let Some(near) = suggestion(path, tables.iter().map(|(table, _)| table.as_str())) {
-        return format!(
-            "There is no file '{path}'; did you mean the table {near}, which stands without quotes?"
-        );
+        return format!("File '{path}' not found; did you mean the table {near}, without quotes?");
     }
     let place = std::path::absolute(listed).unwrap_or_else(|_| listed.to_owned());
-    format!("There is no file '{path}' (a path is relative to {})", place.display())
+    format!("File '{path}' not found (relative paths are resolved against {})", place.display())
 }
 
 impl Session {

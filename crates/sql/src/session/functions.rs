@@ -1,4 +1,4 @@
-//! SHOW FUNCTIONS and DESCRIBE FUNCTION: what the tables of functions say, for people.
+//! Implements SHOW FUNCTIONS and DESCRIBE FUNCTION from the tables of built-in functions.
 
 use sqlparser::ast::{ObjectName, Spanned};
 

@@ -1,7 +1,7 @@
-//! The statements of materialized tables.
+//! Executes the MATERIALIZED TABLE statements.
 //!
-//! They change the catalog and say what is to become of the table's job ([`TableJob`]); the cluster does both together. The job's own statement is the
-//! table's definition, which its processes plan.
+//! Each statement changes the catalog and requests an action on the table's job ([`TableJob`]); the cluster
+//! applies both together. The job's statement is the table's definition, which the job's processes plan.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,10 +29,11 @@ use crate::parser::{
 use crate::plan::table::{CHANGES, SCAN_MODE, SNAPSHOT};
 use crate::plan::versions::row_key;
 
-/// Readers see checkpoints. Between two, a table keeps the rows that it has replaced, so they are never further apart than the second of these.
+/// Default and maximum checkpoint interval of a materialized table's job. Readers see checkpointed data, and
+/// the table retains replaced rows between checkpoints, hence the maximum.
 const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-/// What a session does with CREATE MATERIALIZED TABLE.
+/// How a session handles CREATE MATERIALIZED TABLE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Materializing {
     /// It has no cluster that would keep the table.
@@ -44,7 +45,7 @@ pub enum Materializing {
     Planned,
 }
 
-/// What is to become of a table's job.
+/// The action that a statement requests for a materialized table's job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wish {
     /// It begins from nothing, with the session's settings.
@@ -57,7 +58,7 @@ pub enum Wish {
     Resume,
 }
 
-/// The job of a materialized table, as a statement wants it.
+/// The job of a materialized table, and the action requested for it.
 #[derive(Debug, Clone)]
 pub struct TableJob {
     /// What is wanted.
@@ -84,7 +85,8 @@ pub(super) fn scan_hints(
         hints.iter().find(|(key, value)| *key != SCAN_MODE || ![SNAPSHOT, CHANGES].contains(&value.as_str()))
     {
         let message = format!(
-            "'{key}' = '{value}' is no option of materialized table `{path}`: '{SCAN_MODE}' is '{SNAPSHOT}' or '{CHANGES}'"
+            "invalid option '{key}' = '{value}' for materialized table `{path}`: only '{SCAN_MODE}' \
+             is supported, with the value '{SNAPSHOT}' or '{CHANGES}'"
         );
         return Err(SqlError::new(ErrorKind::Configuration, message));
     }
@@ -103,27 +105,28 @@ pub(super) fn table_of(
     let refused = |message: &str| Err(SqlError::validation(message, span));
     if create.refresh_mode.as_deref() == Some("FULL") {
         return Err(SqlError::unsupported(
-            "REFRESH_MODE = FULL (ALTER MATERIALIZED TABLE … REFRESH computes a table anew)",
+            "REFRESH_MODE = FULL (use ALTER MATERIALIZED TABLE … REFRESH to recompute a table)",
             span,
         ));
     }
     if create.table.watermark.is_some() {
-        return refused("a materialized table has no WATERMARK: its rows are read in no order of time");
+        return refused("a materialized table cannot have a WATERMARK: its rows are not read in time order");
     }
     if let Some((key, _)) = create.table.options.iter().find(|(key, _)| key != KEY && key != DIRECTORY) {
         return refused(&format!(
-            "'{key}' is no option of a materialized table: its job keeps the rows. CREATE TABLE … WITH (…) AS SELECT … writes them elsewhere"
+            "option '{key}' is not supported for a materialized table, whose rows are stored in its \
+             job's state. To write them to external storage, use CREATE TABLE … WITH (…) AS SELECT …"
         ));
     }
     let Some(query) = create.table.as_query.clone() else {
-        return refused("a materialized table has a query");
+        return refused("a materialized table requires a query");
     };
     let materialized = Some(Materialized { query, freshness: create.freshness.clone(), database });
     let table = CatalogTable { materialized, ..tables::table_of(catalog, &create.table, ctx)? };
     let kept = table.columns.iter().filter(|column| column.is_persisted()).count();
     match table.option(KEY).filter(|key| key_positions(key, kept).is_none()) {
         Some(key) => refused(&format!(
-            "'{KEY}' = '{key}' are no numbers of its columns; declare a PRIMARY KEY instead"
+            "'{KEY}' = '{key}' is not a list of valid column positions; declare a PRIMARY KEY instead"
         )),
         None => Ok(table),
     }
@@ -156,8 +159,8 @@ impl Session {
     ) -> Result<StatementResult> {
         let name = &create.table.name.0;
         if self.materializing == Materializing::Refused {
-            let message = "a materialized table is kept by a cluster: start one with `streamkeeper standalone`, and give it the statement with \
-                           `streamkeeper sql -m localhost:8081`";
+            let message = "a materialized table requires a cluster: start one with `streamkeeper standalone`, and \
+             submit the statement with `streamkeeper sql -m localhost:8081`";
             return Err(SqlError::validation(message, name.span()));
         }
         let path = self.catalog.place_for_materialized(name)?;
@@ -174,7 +177,8 @@ impl Session {
             }
             if !create.or_alter {
                 let message = format!(
-                    "the materialized table `{path}` already exists; CREATE OR ALTER computes it anew"
+                    "the materialized table `{path}` already exists; use CREATE OR ALTER to redefine \
+                     and recompute it"
                 );
                 return Err(SqlError::catalog(message).at(name.span()));
             }
@@ -208,7 +212,7 @@ impl Session {
             }
             AlterMaterializedTable::Refresh(partition) if !partition.is_empty() => {
                 return Err(SqlError::unsupported(
-                    "REFRESH PARTITION (without it, all is computed anew)",
+                    "REFRESH PARTITION (omit PARTITION to recompute the whole table)",
                     name.span(),
                 ));
             }
@@ -219,7 +223,8 @@ impl Session {
         let key = (path.database.clone(), path.object.clone());
         if self.table_jobs.contains_key(&key) {
             let message = format!(
-                "this script has changed `{path}` already, and its changes are made at once: do this in another one"
+                "this script has already changed `{path}`, and all changes of a script are applied \
+                 together: run this statement in a separate script"
             );
             return Err(SqlError::validation(message, name.span()));
         }
@@ -237,7 +242,7 @@ impl Session {
         match (wish != Wish::Suspend).then(|| self.table_and_job(&path, &create, how.database)) {
             Some(Ok((table, job))) => wanted.statements = statements(&path, &table, job),
             Some(Err(error)) => self.warnings.push(format!(
-                "the job of `{path}` keeps the tables and functions that it had: {}",
+                "the job of `{path}` keeps its previous table and function definitions: {}",
                 error.message
             )),
             None => {}
@@ -257,7 +262,8 @@ impl Session {
         let path = self.catalog.path(name)?;
         if !job.graph.vertices.iter().any(|vertex| vertex.unbounded) {
             super::found(&self.found).notes.push(format!(
-                "All that `{}` reads ends, so it is read once: ALTER MATERIALIZED TABLE … REFRESH reads it again. A directory is followed with 'source.monitor-interval'",
+                "All inputs of `{}` are bounded, so they are read once: ALTER MATERIALIZED TABLE … \
+                 REFRESH reads them again. To monitor a directory, set 'source.monitor-interval'",
                 path.object
             ));
         }
@@ -304,7 +310,7 @@ impl Session {
         };
         let wrong = || {
             SqlError::validation(
-                "FRESHNESS is a positive interval of seconds, minutes, hours or days",
+                "FRESHNESS must be a positive interval of seconds, minutes, hours or days",
                 interval.span(),
             )
         };
@@ -340,13 +346,13 @@ impl Session {
             .table
             .as_query
             .as_deref()
-            .ok_or_else(|| SqlError::validation("a materialized table has a query", name.span()))?;
+            .ok_or_else(|| SqlError::validation("a materialized table requires a query", name.span()))?;
         let ctx = self.context();
         let names = self.names_for_writing(&ctx);
         let plan = Binder::new(&names, &ctx).query(query)?;
         if super::found(&self.found).lookups.contains(path) {
             return Err(SqlError::validation(
-                format!("the query of `{path}` reads that table itself"),
+                format!("the query of materialized table `{path}` cannot read the table itself"),
                 name.span(),
             ));
         }

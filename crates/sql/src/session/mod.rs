@@ -1,13 +1,16 @@
-//! A session: configuration, catalog, and what each statement does to them. Queries become jobs, which the caller runs.
+//! A SQL session: executes statements against its configuration and catalog. Queries are planned into jobs,
+//! which the caller runs.
 //!
-//! - [`Session`]: statements one after the other; `tables`: the catalog as the binder sees it; `show`: SHOW and DESCRIBE
-//! - `definitions`: the catalog as statements, for who keeps it, and for jobs that are planned elsewhere
-//! - `compiled`: a job as a file
+//! - [`Session`]: executes statements in order; `tables`: the binder's view of the catalog; `show`: SHOW and
+//!   DESCRIBE
+//! - `definitions`: the catalog as DDL statements, for persistence and for jobs that are planned in other
+//!   processes
+//! - `compiled`: COMPILE PLAN and EXECUTE PLAN
 //! - `explain`: EXPLAIN
-//! - `files`: files as tables, by their names
+//! - `files`: files queried by path
 //! - `table_as`: CREATE TABLE … AS; `materialized`: materialized tables
 //! - `queries`: SELECT and EXPLAIN ANALYZE
-//! - `streams`: streams as tables, and queries as streams, in a graph that others build as well
+//! - `streams`: conversions between streams and tables in a shared job graph
 
 mod compiled;
 mod create;
@@ -62,7 +65,7 @@ use crate::udf::java::Java;
 use crate::udf::python::Python;
 use crate::udf::{Languages, UserFunctions};
 
-/// What came of a statement.
+/// The result of executing a statement.
 #[derive(Debug)]
 pub enum StatementResult {
     /// Done; a line for a person.
@@ -102,7 +105,7 @@ pub struct PlannedJob {
     pub analyzes: bool,
 }
 
-/// The rows of a SELECT, before there are any.
+/// Describes the result of a SELECT before it runs.
 #[derive(Debug, Clone)]
 pub struct QueryRows {
     /// Names and types of the columns.
@@ -158,7 +161,7 @@ pub struct Session {
     is_confined: bool,
 }
 
-/// What the binder has asked for in the statement that is executed.
+/// The catalog objects and files that the binder has resolved for the current statement.
 #[derive(Debug, Default)]
 struct Found {
     /// In order.
@@ -288,7 +291,7 @@ impl Session {
                 if self.open_set.replace(Vec::new()).is_some() {
                     return Err(SqlError::new(
                         ErrorKind::Validation,
-                        "A statement set is open already; END it first",
+                        "A statement set is already open; END it first",
                     ));
                 }
                 Ok(StatementResult::Ok("Begin a statement set".to_owned()))
@@ -297,7 +300,7 @@ impl Session {
                 Some(inserts) if !inserts.is_empty() => self.inserts(&inserts),
                 _ => Err(SqlError::new(
                     ErrorKind::Validation,
-                    "There is no INSERT in the statement set to END",
+                    "Cannot END the statement set: there is no INSERT in it",
                 )),
             },
             Statement::Execute(statement) => self.execute_here(statement),
@@ -525,7 +528,8 @@ impl Session {
             return Err(SqlError::new(
                 ErrorKind::Configuration,
                 format!(
-                    "CONFIG reads documents in ZooKeeper; set '{ZOOKEEPER_QUORUM}' to its servers, as host:port,host:port"
+                    "CONFIG reads documents from ZooKeeper; set '{ZOOKEEPER_QUORUM}' to its servers, \
+                     as host:port,host:port"
                 ),
             ));
         }
@@ -584,7 +588,7 @@ fn unsupported(statement: &Statement) -> SqlError {
     let (construct, span) = match statement {
         Statement::UseModules(names) => ("USE MODULES", names.first().map_or(Span::empty(), |n| n.span)),
         Statement::Describe { name, .. } => {
-            ("DESCRIBE of anything but a table, catalog, function or model", name.span())
+            ("DESCRIBE of an object other than a table, catalog, function or model", name.span())
         }
         Statement::LoadModule { name, .. } => ("LOAD MODULE", name.span),
         Statement::UnloadModule(name) => ("UNLOAD MODULE", name.span),

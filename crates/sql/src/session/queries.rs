@@ -1,4 +1,4 @@
-//! SELECT and EXPLAIN ANALYZE: jobs whose rows go to whoever asks, or to nobody.
+//! Plans jobs for SELECT, whose rows go to the caller, and for EXPLAIN ANALYZE, whose rows are discarded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -128,8 +128,8 @@ impl Session {
             Statement::Insert(insert) => &insert.source,
             Statement::Execute(statement) => return self.analyze(statement),
             _ => {
-                let message =
-                    "EXPLAIN ANALYZE runs one query: a SELECT, or an INSERT, of which it writes nothing";
+                let message = "EXPLAIN ANALYZE requires a single SELECT or INSERT; an INSERT is run without \
+                     writing its rows";
                 return Err(SqlError::new(ErrorKind::Validation, message));
             }
         };

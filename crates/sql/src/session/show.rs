@@ -1,4 +1,4 @@
-//! SHOW, DESCRIBE and SET without a key.
+//! Executes SHOW, DESCRIBE, and SET without a key.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,8 @@
-//! Streams as tables, and queries as streams: the seam between SQL and whoever else builds the same graph.
+//! Registers streams as tables and converts queries to streams, so that SQL and the DataStream API can build
+//! one job graph.
 //!
-//! Invariant: a registered stream means a vertex of one graph, and every statement that reads it is planned into that graph.
+//! Invariant: a registered stream refers to a vertex of one graph, and every statement that reads it is
+//! planned into that graph.
 
 use std::collections::BTreeSet;
 
@@ -64,7 +66,7 @@ impl BoundQuery {
     }
 }
 
-/// The rows of a query, as they leave its last operator.
+/// The output stream of a query.
 #[derive(Debug, Clone)]
 pub struct QueryStream {
     /// The batches. Those of a changelog have the row kind behind the columns.
@@ -166,7 +168,7 @@ impl Session {
         let span = query.query.span();
         let changelog = query.is_changelog();
         if changelog && !updates {
-            return Err(refuse_updates("A stream of rows", &query.plan, span));
+            return Err(refuse_updates("An insert-only stream", &query.plan, span));
         }
         let plan = match record {
             Some(record) => to_record(query.plan.clone(), record, span)?,
@@ -177,8 +179,8 @@ impl Session {
         if let (Some(first), Some(second)) = (rowtime, second) {
             return Err(SqlError::validation(
                 format!(
-                    "The query has two rowtime attributes, '{}' and '{}', but a stream's records have one event time; \
-                     cast the others to TIMESTAMP",
+                    "The query has two rowtime attributes, '{}' and '{}', but a stream record has \
+                     only one event time; cast all but one to TIMESTAMP",
                     plan.schema[first].name, plan.schema[second].name
                 ),
                 span,
@@ -192,7 +194,7 @@ impl Session {
         let PlannedQuery { port, uid, changelog, lost_times, .. } = planned;
         let rowtime = rowtime.filter(|at| lost_times.get(*at) != Some(&true));
         if changelog && !updates {
-            return Err(SqlError::unsupported("This query as a stream of rows: it updates them", span));
+            return Err(SqlError::unsupported("Converting an updating query to an insert-only stream", span));
         }
         Ok(QueryStream { port, columns, rowtime, changelog, uid })
     }
@@ -218,9 +220,10 @@ impl Session {
 fn refuse_config(documents: &BTreeSet<String>, span: Span) -> Result<()> {
     match documents.first() {
         None => Ok(()),
-        Some(name) => {
-            Err(SqlError::unsupported(format!("CONFIG (of document '{name}') in the SQL of a program"), span))
-        }
+        Some(name) => Err(SqlError::unsupported(
+            format!("CONFIG (for document '{name}') in SQL that is embedded in a program"),
+            span,
+        )),
     }
 }
 

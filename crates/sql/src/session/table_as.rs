@@ -1,4 +1,5 @@
-//! `CREATE TABLE … AS SELECT …`: a table with the columns of a query, and the job that fills it.
+//! Executes `CREATE TABLE … AS SELECT …`: creates a table with the query's columns, and plans the job that
+//! populates it.
 
 use sqlparser::ast::{Ident, ObjectName, Query, Spanned};
 use sqlparser::tokenizer::Span;
@@ -20,7 +21,10 @@ impl Session {
             // The old rows would be gone before the job has read or written any.
             let path = self.catalog.path(&create.name)?;
             if self.catalog.is_external(&path.catalog) && self.catalog.resolve(&create.name).is_ok() {
-                let message = format!("`{path}` is not replaced: use INSERT OVERWRITE, or DROP TABLE first");
+                let message = format!(
+                    "cannot replace `{path}` in an external catalog: use INSERT OVERWRITE, or DROP TABLE \
+                 first"
+                );
                 return Err(SqlError::validation(message, create.name.span()));
             }
             self.catalog.drop(&table(&create.name))?;
@@ -76,13 +80,14 @@ impl CreateTable {
         let mut ordered = Vec::with_capacity(self.columns.len());
         for Ident { value: name, span, .. } in std::mem::take(&mut self.order) {
             let at = self.columns.iter().position(|column| column.name.value == name);
-            let missing = || format!("Column '{name}' is not in the query, or is named twice");
+            let missing = || format!("Column '{name}' is not in the query, or is listed twice");
             ordered.push(self.columns.remove(at.ok_or_else(|| SqlError::validation(missing(), span))?));
         }
         if let Some(left) = self.columns.first().filter(|_| !ordered.is_empty()) {
             let name = &left.name.value;
-            let message =
-                format!("Column '{name}' of the query is not among those in brackets: name all or none");
+            let message = format!(
+                "Column '{name}' of the query is missing from the column list: list all columns or none"
+            );
             return Err(SqlError::validation(message, self.name.span()));
         }
         ordered.append(&mut self.columns);

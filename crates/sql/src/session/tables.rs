@@ -1,4 +1,5 @@
-//! The catalog as the binder sees it: types of computed columns, watermarks and options resolved.
+//! Resolves catalog tables for the binder: derives the types of computed columns, and resolves watermarks and
+//! options.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +23,7 @@ use crate::session::materialized::scan_hints;
 use crate::session::streams::RegisteredStream;
 use crate::session::{Found, files};
 
-/// Finds what the binder asks for.
+/// Resolves the binder's table and view names in the session's catalog.
 pub(super) struct CatalogNames<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) ctx: &'a EvalContext,
@@ -107,14 +108,14 @@ impl Names for CatalogNames<'_> {
     }
 }
 
-/// What the error begins with that a [confined](super::Session::confine) session gives.
+/// Prefix of the permission error that a [confined](super::Session::confine) session returns.
 pub const DENIED: &str = "permission denied for table";
 
 pub(super) fn denied(table: &str, span: Span) -> SqlError {
     SqlError::validation(format!("{DENIED} {table}: this user may read materialized tables only"), span)
 }
 
-/// No tables: for expressions of a CREATE TABLE.
+/// A resolver without tables, for the expressions in CREATE TABLE.
 struct NoNames;
 
 impl Names for NoNames {
@@ -292,7 +293,7 @@ fn watermark(
     let Some(watermark) = &table.watermark else { return Ok(None) };
     let [name] = watermark.column.as_slice() else {
         let span = watermark.column.first().map_or(Span::empty(), |p| p.span);
-        return Err(SqlError::unsupported("WATERMARK FOR a field of a row", span));
+        return Err(SqlError::unsupported("WATERMARK FOR a nested field", span));
     };
     let Some(at) = columns.iter().position(|c| c.field.name == name.value) else {
         return Err(SqlError::validation(

@@ -1,6 +1,7 @@
-//! Rust closures as functions of SQL.
+//! Scalar UDFs defined by Rust closures.
 //!
-//! Invariant: a closure never sees a NULL in an argument that is no `Option`: the result is NULL then, as of most functions of SQL.
+//! Invariant: a closure is never called with NULL for an argument that is not an `Option`. The result is NULL
+//! instead, as with most SQL functions.
 
 use std::marker::PhantomData;
 
@@ -12,7 +13,8 @@ use streamkeeper_types::schema::DataType;
 use super::{Evaluate, Shape, Signature, UserFunction};
 use crate::expr::EvalError;
 
-/// A closure whose arguments and result are values of SQL: what a field of a record can be.
+/// A closure that can be registered as a scalar UDF. Its arguments and result can have any type that a record
+/// field can have.
 ///
 /// ```
 /// # use streamkeeper_sql::{config, session::Session};
@@ -21,8 +23,8 @@ use crate::expr::EvalError;
 /// # Ok::<(), streamkeeper_sql::error::SqlError>(())
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be a function of SQL",
-    note = "it needs 1 to 6 arguments whose types are written out, such as `|a: i64, b: Option<String>|`"
+    message = "`{Self}` cannot be used as a SQL function",
+    note = "it needs 1 to 6 arguments with explicit types, such as `|a: i64, b: Option<String>|`"
 )]
 pub trait ScalarFunction<Args>: Send + Sync + 'static {
     /// The types of the arguments.

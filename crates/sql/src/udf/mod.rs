@@ -1,12 +1,13 @@
-//! User-defined functions: what a program or CREATE FUNCTION adds to the built-in ones.
+//! User-defined functions, registered through the API or with CREATE FUNCTION.
 //!
-//! - [`UserFunctions`]: those of a session, by name; [`UserFunction`]: one of them
-//! - [`closure`]: Rust closures as functions
-//! - `python`, `java`: functions of these languages, which run in processes of their own: `worker`
-//! - `named`: what CREATE FUNCTION and ADD JAR make
+//! - [`UserFunctions`]: a session's UDFs, by name; [`UserFunction`]: one UDF
+//! - [`closure`]: Rust closures as UDFs
+//! - `python`, `java`: UDFs in those languages, which run in separate processes (`worker`)
+//! - `named`: CREATE FUNCTION and ADD JAR
 //!
-//! A table function is one that gives an array of rows, which FROM takes apart. An aggregate function is one that takes an array of
-//! rows: the binder writes `f(x)` as `f(ARRAY_AGG(ROW(x)))`. It may have accumulators as well (`Accumulate`).
+//! A table function returns an array of rows, which FROM unnests. An aggregate function takes an array of
+//! rows: the binder rewrites `f(x)` to `f(ARRAY_AGG(ROW(x)))`. It may also provide accumulators
+//! (`Accumulate`).
 
 pub mod closure;
 pub(crate) mod java;
@@ -26,7 +27,7 @@ pub use self::named::UserFunctions;
 use crate::expr::{EvalError, FunctionError, ScalarExpr, cast, common_type};
 use crate::parser::{data_type, parse_expression};
 
-/// What a function is called for.
+/// The kind of a UDF.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shape {
     /// Each row.
@@ -37,7 +38,7 @@ pub(crate) enum Shape {
     Aggregate,
 }
 
-/// The evaluation of a function.
+/// Evaluates a UDF.
 pub(crate) trait Evaluate: Send + Sync {
     /// The result for each row, of the type `result`. Each argument has as many rows.
     fn evaluate(&self, args: &[ArrayRef], rows: usize, result: &DataType) -> Result<ArrayRef, EvalError>;
@@ -53,7 +54,8 @@ pub(crate) trait Evaluate: Send + Sync {
     }
 }
 
-/// An aggregate function with accumulators. Whoever calls it keeps them, as a column of bytes; NULL is a new one.
+/// An aggregate UDF with accumulators. The caller stores them as a binary column, in which NULL is a new
+/// accumulator.
 pub(crate) trait Accumulate {
     /// Whether it can take rows back.
     fn retracts(&self) -> bool;
@@ -68,7 +70,7 @@ pub(crate) trait Accumulate {
     fn values(&self, accumulators: ArrayRef) -> Result<ArrayRef, EvalError>;
 }
 
-/// Rows for accumulators.
+/// Input rows to accumulate or retract.
 #[derive(Clone, Copy)]
 pub(crate) struct Rows<'a> {
     /// A ROW of the arguments.
@@ -79,14 +81,14 @@ pub(crate) struct Rows<'a> {
     pub(crate) gives_values: bool,
 }
 
-/// The types of a function.
+/// The argument and result types of a function.
 pub(crate) struct Signature {
     /// What it takes; `None`: it takes what comes. A NULL for one that is NOT NULL gives NULL.
     pub(crate) args: Option<Vec<DataType>>,
     pub(crate) result: DataType,
 }
 
-/// One function of a user.
+/// A user-defined function.
 pub struct UserFunction {
     /// Under which it is called, in lower case.
     pub(crate) name: String,
@@ -183,18 +185,21 @@ fn fields_of_group(group: &DataType) -> Option<&[Field]> {
 
 /// A type as it is written in SQL.
 fn type_of(text: &str) -> Result<DataType, String> {
-    let wrong = |reason: String| format!("'{text}' is no type of SQL: {reason}");
+    let wrong = |reason: String| format!("'{text}' is not a valid SQL type: {reason}");
     let (bare, not_null) = match text.trim().strip_suffix("NOT NULL") {
         Some(bare) => (bare, true),
         None => (text, false),
     };
     let expression = parse_expression(&format!("CAST(NULL AS {bare})")).map_err(|e| wrong(e.message))?;
     let sqlparser::ast::Expr::Cast { data_type: parsed, .. } = &expression else {
-        return Err(wrong(format!("it ends at {}", expression.span().end)));
+        return Err(wrong(format!(
+            "unexpected text after the type, which ends at {}",
+            expression.span().end
+        )));
     };
     let data_type = data_type(parsed).map_err(|e| wrong(e.message))?;
     if data_type.kind == TypeKind::Null {
-        return Err(wrong("it has no values".to_owned()));
+        return Err(wrong("the NULL type is not allowed".to_owned()));
     }
     Ok(if not_null { data_type.not_null() } else { data_type })
 }

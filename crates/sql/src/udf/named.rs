@@ -1,4 +1,4 @@
-//! The functions of a session by their names, and the jars that have the classes of some.
+//! The registry of a session's UDFs, and of the jars that contain their classes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::expr::aggregate::aggregate;
 use crate::expr::functions::lookup;
 use crate::parser::{CreateFunction, Drop, Statement};
 
-/// Where functions of other languages run.
+/// The runtimes for Python and Java UDFs.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Languages {
     pub(crate) python: Arc<Python>,
@@ -56,8 +56,10 @@ impl UserFunctions {
     pub(crate) fn add_jar(&mut self, jar: &str, base_dir: &Path) -> Result<(), SqlError> {
         let jar = whole(jar, base_dir)?;
         if let Err(error) = std::fs::File::open(&jar) {
-            let message =
-                format!("cannot read the jar {jar}: {error}. On a cluster, all hosts need it there");
+            let message = format!(
+                "cannot read the jar {jar}: {error}. On a cluster, it must exist at this path on \
+                 every host"
+            );
             return Err(SqlError::new(ErrorKind::Validation, message));
         }
         if !self.jars.contains(&jar) {
@@ -98,12 +100,12 @@ impl UserFunctions {
     pub(crate) fn create(&mut self, create: &CreateFunction, base_dir: &Path) -> Result<(), SqlError> {
         let span = create.name.span();
         if !create.options.is_empty() {
-            return Err(SqlError::unsupported("WITH of a function", span));
+            return Err(SqlError::unsupported("WITH in CREATE FUNCTION", span));
         }
         let source = match create.language.as_deref() {
             Some("PYTHON") if create.jars.is_empty() => Source::Python(create.clone()),
             Some("PYTHON") => {
-                let what = "USING of a Python function (SET 'python.files' says where its module is)";
+                let what = "USING for a Python UDF (set 'python.files' to the location of its module)";
                 return Err(SqlError::unsupported(what, span));
             }
             None | Some("JAVA" | "SCALA") => {
@@ -111,7 +113,8 @@ impl UserFunctions {
                 Source::Java(CreateFunction { jars: jars.collect::<Result<_, _>>()?, ..create.clone() })
             }
             Some(other) => {
-                let message = format!("there are no functions of {other}, only of JAVA, SCALA and PYTHON");
+                let message =
+                    format!("unsupported function language {other}; expected JAVA, SCALA or PYTHON");
                 return Err(SqlError::validation(message, span));
             }
         };
@@ -121,7 +124,7 @@ impl UserFunctions {
 
     fn put(&mut self, name: String, function: Named, if_not_exists: bool) -> Result<(), SqlError> {
         if self.named.contains_key(&name) {
-            let refused = SqlError::catalog(format!("function `{name}` exists already"));
+            let refused = SqlError::catalog(format!("function `{name}` already exists"));
             return if if_not_exists { Ok(()) } else { Err(refused) };
         }
         Arc::make_mut(&mut self.named).insert(name, function);
@@ -240,8 +243,13 @@ fn whole(jar: &str, base_dir: &Path) -> Result<String, SqlError> {
     let wrong = |message| SqlError::new(ErrorKind::Validation, message);
     let file = jar.strip_prefix("file://").or(jar.strip_prefix("file:")).unwrap_or(jar);
     if file.contains("://") {
-        return Err(wrong(format!("the jar '{jar}' has to be a file, which all hosts have at that place")));
+        return Err(wrong(format!(
+            "the jar '{jar}' must be a local file that exists at the same path on every host"
+        )));
     }
     let path = std::path::absolute(base_dir.join(file));
-    Ok(path.map_err(|error| wrong(format!("the jar '{jar}': {error}")))?.to_string_lossy().into_owned())
+    Ok(path
+        .map_err(|error| wrong(format!("cannot resolve the path of the jar '{jar}': {error}")))?
+        .to_string_lossy()
+        .into_owned())
 }

@@ -1,8 +1,9 @@
-//! Worker processes, in which functions of other languages run: each is at the other end of a socket, serves one thread at a time and gets whole
-//! batches. Frames go both ways: a letter, the length in four bytes, and the content. `E` is the answer when a function has failed.
+//! Worker processes for Python and Java UDFs. Each worker is connected by a socket, serves one thread at a
+//! time, and receives whole batches. Frames in both directions consist of a tag letter, a 4-byte length and
+//! the payload. The tag `E` reports that the function failed.
 //!
-//! Invariant: whatever becomes of a worker, the call that it was busy with fails, with the function's own words where there are some, and nothing
-//! else does.
+//! Invariant: if a worker fails in any way, only the call in progress fails, with the function's own error
+//! message if there is one.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,14 +15,15 @@ use std::time::{Duration, Instant};
 
 use crate::expr::EvalError;
 
-/// No answer is longer.
+/// Maximum size of a response.
 const MAX_ANSWER: usize = 1 << 30;
-/// A worker may take so long to start and to load a function, however little it has for a batch.
+/// Time that a worker gets to start and load a function, even if the batch timeout is shorter.
 const LOADING: Duration = Duration::from_secs(120);
-/// A worker that was needed only to plan ends when it has been idle for so long: a JobManager needs none for each of its jobs.
+/// A worker that was only used for planning exits after being idle for this long, so that a JobManager does
+/// not keep one per job.
 const LINGERING: Duration = Duration::from_secs(30);
 
-/// What errors say of a worker.
+/// The language name and the timeout option that error messages mention.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Language {
     pub(super) name: &'static str,
@@ -29,14 +31,14 @@ pub(super) struct Language {
     pub(super) timeout_key: &'static str,
 }
 
-/// Why a worker is asked.
+/// Whether a request is for planning or for processing rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Planning,
     Rows,
 }
 
-/// The workers that nobody needs at the moment: as many as there were threads that called at once.
+/// A pool of idle workers. It grows to the peak number of concurrent callers.
 #[derive(Debug, Default)]
 pub(super) struct Workers(Arc<Mutex<Vec<Worker>>>);
 
@@ -88,7 +90,7 @@ pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Why there is no answer.
+/// A failure of the function, or of its worker.
 pub(super) enum Failure {
     /// The function failed; the worker can go on.
     Function(String),
@@ -157,7 +159,9 @@ impl Worker {
         let [letter, bytes @ ..] = head;
         let bytes = u32::from_be_bytes(bytes) as usize;
         if bytes > MAX_ANSWER {
-            return Err(io::Error::other(format!("an answer of {bytes} bytes; the most is {MAX_ANSWER}")));
+            return Err(io::Error::other(format!(
+                "the response of {bytes} bytes exceeds the maximum of {MAX_ANSWER}"
+            )));
         }
         let mut answer = Vec::with_capacity(bytes.min(1 << 20));
         stream.take(bytes as u64).read_to_end(&mut answer)?;
@@ -178,11 +182,11 @@ impl Worker {
         if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
             self.stop(Duration::ZERO);
             let seconds = timeout.as_secs_f64();
-            return format!("the function took longer than {seconds} s for a batch ('{timeout_key}')");
+            return format!("the function timed out after {seconds} s on one batch ('{timeout_key}')");
         }
         match self.stop(Duration::from_secs(2)) {
-            Some(status) => format!("its {name} process ended ({status})"),
-            None => format!("its {name} process did not answer: {error}"),
+            Some(status) => format!("its {name} process exited ({status})"),
+            None => format!("its {name} process did not respond: {error}"),
         }
     }
 

@@ -219,7 +219,7 @@ fn dropping_follows_flink() {
         ("DROP VIEW t", "view `default_catalog.default_database.t` does not exist"),
         ("CREATE TEMPORARY TABLE tmp (a INT); DROP TABLE tmp", "DROP TEMPORARY TABLE"),
         ("DROP TEMPORARY TABLE t", "temporary table `default_catalog.default_database.t` does not exist"),
-        ("DROP DATABASE default_database", "is the current one"),
+        ("DROP DATABASE default_database", "is the current database"),
         ("CREATE DATABASE d; CREATE TABLE d.x (a INT); DROP DATABASE d", "is not empty"),
         ("CREATE DATABASE default_database", "already exists"),
         ("USE nope", "database `nope` does not exist"),

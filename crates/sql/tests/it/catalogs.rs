@@ -48,7 +48,10 @@ fn names_are_of_the_current_catalog_and_those_in_a_view_of_its_own() {
         ("SHOW CATALOGS", "c default_catalog"),
         ("SHOW CURRENT DATABASE", "default"),
         ("SHOW DATABASES", "d default"),
-        ("DROP CATALOG c", "catalog `c` is the current one; USE CATALOG another before you drop it"),
+        (
+            "DROP CATALOG c",
+            "catalog `c` is the current catalog; switch to another with USE CATALOG before dropping it",
+        ),
         ("USE CATALOG default_catalog; SHOW TABLES FROM c.d", "v"),
         ("SHOW DATABASES FROM c LIKE 'de%'", "default"),
         ("ALTER CATALOG c COMMENT 'ours'; DESCRIBE CATALOG c", "name c type generic_in_memory comment ours"),
@@ -77,7 +80,7 @@ fn a_job_is_planned_without_the_catalog_that_has_its_tables() {
         assert!(text.contains("******") && !text.contains("hush"), "{text}");
     }
     session.set_external_changes(ExternalChanges::Refused);
-    assert!(shown(&mut session, "DROP TABLE t").contains("only planned"));
+    assert!(shown(&mut session, "DROP TABLE t").contains("only being planned"));
     assert_eq!(shown(&mut session, "CREATE TABLE IF NOT EXISTS t (a INT)"), "OK");
     session.set_external_changes(ExternalChanges::Made);
     let gone = || std::fs::remove_dir_all(directory.path().join("w")).expect("the warehouse");

@@ -152,7 +152,7 @@ fn a_value_that_is_too_large_is_rejected_before_it_is_allocated() {
     ] {
         let rows = if query.contains("LISTAGG") { 220_000 } else { 2 };
         let error = run(session(), rows, &query).err().expect("the query fails");
-        assert!(error.contains("exceeds the limit") || error.contains("memory is nearly gone"), "{error}");
+        assert!(error.contains("exceeds the limit") || error.contains("out of memory"), "{error}");
     }
 }
 

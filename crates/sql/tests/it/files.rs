@@ -177,24 +177,21 @@ fn a_name_that_is_no_file_is_answered_with_near_ones() {
     let (_directory, mut session) = folder(&[("orders.csv", ORDERS), ("log.json.gz", "")]);
     execute(&mut session, "CREATE TABLE customers (a INT) WITH ('connector' = 'datagen')").expect("valid");
     for (name, expected) in [
-        ("order.csv", "There is no file 'order.csv'; did you mean 'orders.csv'?"),
-        ("./orders.cvs", "There is no file './orders.cvs'; did you mean './orders.csv'?"),
-        ("log.json", "There is no file 'log.json'; did you mean 'log.json.gz'?"),
-        (
-            "customer",
-            "There is no file 'customer'; did you mean the table customers, which stands without quotes?",
-        ),
+        ("order.csv", "File 'order.csv' not found; did you mean 'orders.csv'?"),
+        ("./orders.cvs", "File './orders.cvs' not found; did you mean './orders.csv'?"),
+        ("log.json", "File 'log.json' not found; did you mean 'log.json.gz'?"),
+        ("customer", "File 'customer' not found; did you mean the table customers, without quotes?"),
     ] {
         let error = execute(&mut session, &format!("SELECT * FROM '{name}'")).expect_err(name);
         assert_eq!(error, expected);
     }
     let error = execute(&mut session, "SELECT * FROM orders.csv").expect_err("a table");
-    assert!(error.ends_with("; a file stands in quotes: 'orders.csv'"), "{error}");
+    assert!(error.ends_with("; to read a file, quote its path: 'orders.csv'"), "{error}");
     let error =
         execute(&mut session, "INSERT INTO 'out.csv' SELECT * FROM 'orders.csv'").expect_err("no table");
-    assert!(error.starts_with("There is no table 'out.csv'. To write files, declare one"), "{error}");
+    assert!(error.starts_with("Table 'out.csv' not found. To write files, declare a table"), "{error}");
     let error = execute(&mut session, "SELECT * FROM 'nothing/like/it'").expect_err("no file");
-    assert!(error.contains("a path is relative to /"), "{error}");
+    assert!(error.contains("relative paths are resolved against /"), "{error}");
     // A table by this name is meant, as before.
     job(&mut session, "SELECT * FROM 'customers'");
 }
@@ -286,5 +283,5 @@ fn a_compiled_plan_runs_in_another_session() {
     run_job(job(&mut other, "EXECUTE PLAN 'plan.json'"));
     assert_eq!(output(directory.path()), ["2", "3"]);
     let foreign = execute(&mut other, "EXECUTE PLAN 'orders.csv'").expect_err("no plan");
-    assert!(foreign.contains("is no plan of Streamkeeper's"), "{foreign}");
+    assert!(foreign.contains("is not a plan file written by Streamkeeper's"), "{foreign}");
 }

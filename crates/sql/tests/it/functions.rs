@@ -189,13 +189,13 @@ fn a_function_is_described_as_in_flink() {
     };
     assert_eq!(
         described("DESCRIBE FUNCTION upper"),
-        "is system function: true; is temporary: false; gives: the text in upper case"
+        "is system function: true; is temporary: false; gives: the string in upper case"
     );
     assert_eq!(
         described("DESCRIBE FUNCTION EXTENDED `SUBSTR`"),
         "is system function: true; is temporary: false; kind: SCALAR; requirements: []; is deterministic: true; \
          supports constant folding: true; signature: SUBSTR(STRING, INT [, INT]); \
-         gives: the part of the text from a position on, of at most a length"
+         gives: the substring from a position, with an optional maximum length"
     );
     assert!(described("DESC FUNCTION EXTENDED rand").contains("is deterministic: false"));
     assert!(described("DESC FUNCTION EXTENDED variance").contains("kind: AGGREGATE"));

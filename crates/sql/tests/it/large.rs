@@ -82,10 +82,13 @@ fn what_grows_without_end_is_refused() {
     };
     let mut calls = "a".to_owned();
     (0..40).for_each(|i| calls = format!("COALESCE({calls}, {i})"));
-    refused(&format!("SELECT {calls} FROM (VALUES (1)) AS t (a)"), "4000000 parts");
+    refused(&format!("SELECT {calls} FROM (VALUES (1)) AS t (a)"), "4000000 nodes");
     let steps = joined(1..700, ", ", |i| format!("c{i} AS (SELECT a + RAND() AS a FROM c{})", i - 1));
-    refused(&format!("WITH c0 AS (SELECT 1 AS a), {steps} SELECT * FROM c699"), "more than 500 operators");
+    refused(
+        &format!("WITH c0 AS (SELECT 1 AS a), {steps} SELECT * FROM c699"),
+        "more than 500 consecutive operators",
+    );
     let long = joined(0..40, " || ", |_| "REPEAT('x', 16000000)".into());
-    refused(&format!("SELECT * FROM (VALUES ({long}))"), "4000000 parts");
-    refused(&format!("SELECT REPLACE('{0}', 'a', '{0}')", "a".repeat(100_000)), "4000000 parts");
+    refused(&format!("SELECT * FROM (VALUES ({long}))"), "4000000 nodes");
+    refused(&format!("SELECT REPLACE('{0}', 'a', '{0}')", "a".repeat(100_000)), "4000000 nodes");
 }

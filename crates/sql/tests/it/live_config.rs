@@ -63,7 +63,7 @@ fn config_is_refused_where_it_has_no_single_value() {
     for (query, reason) in [
         (
             "SELECT auction, CAST(CONFIG('rules', channel) AS BIGINT) FROM bid",
-            "takes the name of a key as a literal",
+            "requires the key name as a literal",
         ),
         ("SELECT auction, CAST(CONFIG('rules') AS BIGINT) FROM bid", "CONFIG"),
         ("SELECT auction, CONFIG_REVISION(1) FROM bid", "CONFIG_REVISION"),
@@ -75,7 +75,7 @@ fn config_is_refused_where_it_has_no_single_value() {
         (
             "SELECT * FROM (SELECT auction, COUNT(*) AS n FROM bid GROUP BY auction) \
              WHERE n > CAST(CONFIG('rules', 'threshold') AS BIGINT)",
-            "CONFIG of rows that are updated",
+            "CONFIG is not allowed on updating input",
         ),
         ("SELECT * FROM (VALUES (1, CONFIG_REVISION('rules')))", "CONFIG"),
     ] {

@@ -103,7 +103,7 @@ fn attempts_without_end_are_refused() {
     let rows = vec![format!("k|{}|true|true|false", at(0)); 200];
     matches.push(0, batch(&columns(), false, &lines(&rows)).unwrap()).unwrap();
     let error = matches.watermark(i64::MAX).unwrap_err().to_string();
-    assert!(error.contains("give the pattern a WITHIN"), "{error}");
+    assert!(error.contains("add a WITHIN clause to the pattern"), "{error}");
 }
 
 #[test]

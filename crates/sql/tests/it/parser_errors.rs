@@ -21,12 +21,14 @@ fn characters_of_word_processors_are_named() {
     let message = |text: &str| parse_script(text).expect_err(text).to_string();
     let names = message("SELECT “a”");
     assert!(
-        names.contains("no “; text stands in straight single quotes ('…') and names in backquotes (`…`)"),
+        names.contains(
+            "“; enclose strings in straight single quotes ('…') and identifiers in backticks (`…`)"
+        ),
         "{names}"
     );
-    assert!(message("SELECT 1 — one").contains("two of them (--) before a comment"));
+    assert!(message("SELECT 1 — one").contains("two (--) to start a comment"));
     let unseen = message("SELECT 1\u{200b}");
-    assert!(unseen.contains("no character U+200B, which cannot be seen; remove it"), "{unseen}");
+    assert!(unseen.contains("the invisible character U+200B; remove it"), "{unseen}");
 }
 
 #[test]
@@ -309,8 +311,8 @@ fn clauses_of_other_databases_are_refused() {
         "CREATE TABLE t (a INT, b AS a ILIKE 'x')",
     ] {
         let error = parse_script(text).expect_err(text);
-        let is_named =
-            error.message.starts_with("Flink SQL has no ") || error.message.starts_with("expected ");
+        let is_named = error.message.starts_with("Flink SQL does not support ")
+            || error.message.starts_with("expected ");
         assert!(is_named, "{text}: {error}");
         assert!(error.location.is_some(), "{text}");
     }

@@ -596,7 +596,7 @@ fn the_time_of_a_regular_join_is_lost_behind_groups_too() {
         "SELECT COUNT(*) FROM (SELECT DISTINCT a.id, a.`dateTime` FROM clicks AS a JOIN clicks AS b ON a.id = b.id)
          GROUP BY TUMBLE(`dateTime`, INTERVAL '1' SECOND)",
     );
-    assert!(told.contains("comes out of a regular join"), "{told}");
+    assert!(told.contains("A regular join of unbounded inputs"), "{told}");
 }
 
 const MODEL: &str =
@@ -619,7 +619,7 @@ fn a_model_is_asked_for_the_rows_and_with_the_columns_that_are_needed() {
 #[test]
 fn what_is_wrong_with_a_model_is_said_before_it_is_asked() {
     for (right, wrong, told) in [
-        ("'openai'", "'other'", "the only provider"),
+        ("'openai'", "'other'", "the only supported provider"),
         ("/chat/completions", "", "a URL that ends with"),
         ("/chat/completions", "/embeddings", "of the type ARRAY<FLOAT>"),
         ("text STRING", "text INT", "one INPUT column"),
@@ -635,9 +635,9 @@ fn what_is_wrong_with_a_model_is_said_before_it_is_asked() {
     let totals = "CREATE VIEW v AS SELECT CAST(COUNT(*) AS STRING) AS n FROM clicks;";
     for (arguments, told) in [
         ("TABLE bid, MODEL other, DESCRIPTOR(url)", "model `other` does not exist"),
-        ("TABLE bid, MODEL m, DESCRIPTOR(price)", "takes a STRING"),
+        ("TABLE bid, MODEL m, DESCRIPTOR(price)", "expects a STRING"),
         ("TABLE bid, MODEL m", "DESCRIPTOR(column)"),
-        ("TABLE bid, MODEL m, DESCRIPTOR(url), MAP['max-concurrent-operations', '0']", "not 1 to 1000"),
+        ("TABLE bid, MODEL m, DESCRIPTOR(url), MAP['max-concurrent-operations', '0']", "expected 1 to 1000"),
         ("TABLE v, MODEL m, DESCRIPTOR(n)", "doesn't support consuming update"),
     ] {
         let refusal = refusal(&format!("{MODEL} {totals} SELECT * FROM ML_PREDICT({arguments})"));

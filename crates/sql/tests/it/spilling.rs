@@ -353,5 +353,5 @@ fn a_window_without_a_key_cannot_spill_but_is_charged() {
     let mut rank = open(&exhausted(), WindowRank::new(spec));
     let rows = batch(&input, false, &[&format!("{}|{}|{}", at(0), at(1000), "x".repeat(1 << 20))]).unwrap();
     let error = (0..10).try_for_each(|_| rank.push(0, rows.clone())).unwrap_err();
-    assert!(error.to_string().contains("memory is nearly gone"), "{error}");
+    assert!(error.to_string().contains("out of memory"), "{error}");
 }

@@ -431,7 +431,7 @@ fn an_aggregation_keeps_the_functions_that_it_still_has() {
         let started = start(at, &changed, Some(&savepoint));
         if gained {
             let error = started.err().expect("refused");
-            let reason = "it holds nothing for functions that begin with the rows from here on: MAX(a) in WindowAggregate(";
+            let reason = "it holds no state for these functions, which would cover only rows from now on: MAX(a) in WindowAggregate(";
             assert!(error.contains(reason), "{error}");
             let allowed = format!("SET 'execution.state-recovery.ignore-unclaimed-state' = 'true';{changed}");
             finish(start(at, &allowed, Some(&savepoint)));
@@ -453,7 +453,7 @@ fn state_that_means_something_else_is_refused_and_named() {
     let error = start(at, &changed, Some(&savepoint)).err().expect("refused");
     for part in [
         "it holds state of operators that this job does not have: WindowAggregate(groupBy=[k], ",
-        "(`watermark`, `window-aggs`); the query was changed; without state begin: WindowAggregate(groupBy=[a], ",
+        "(`watermark`, `window-aggs`); the query was changed; these operators would start without state: WindowAggregate(groupBy=[a], ",
         "--allow-non-restored-state",
     ] {
         assert!(error.contains(part), "{error}");

@@ -122,61 +122,71 @@ const fn over(
 }
 
 pub(crate) const TABLE: &[Aggregate] = &[
-    row(F::Count, &["COUNT"], "how many rows there are, or values that are not NULL", counted),
+    row(F::Count, &["COUNT"], "the number of rows, or of non-NULL values", counted),
     row(F::Sum, &["SUM"], "the sum", summed),
-    row(F::Sum0, &["$SUM0"], "the sum, 0 of no values", summed_or_zero),
-    row(F::Avg, &["AVG"], "the mean; of integers an integer", averaged),
+    row(F::Sum0, &["$SUM0"], "the sum; 0 if there are no values", summed_or_zero),
+    row(F::Avg, &["AVG"], "the mean; an integer for integer input", averaged),
     row(F::Min, &["MIN"], "the least value", ordered_type),
     row(F::Max, &["MAX"], "the greatest value", ordered_type),
     row(F::FirstValue, &["FIRST_VALUE"], "the first value that is not NULL", any),
     row(F::LastValue, &["LAST_VALUE"], "the last value that is not NULL", any),
-    row(F::ListAgg, &["LISTAGG"], "the texts one behind the other, with a separator", concatenated),
-    row(F::StddevPop, &["STDDEV_POP"], "the standard deviation of all values", averaged),
-    row(F::StddevSamp, &["STDDEV_SAMP", "STDDEV"], "the standard deviation of a sample", sampled),
-    row(F::VarPop, &["VAR_POP"], "the variance of all values", averaged),
-    row(F::VarSamp, &["VAR_SAMP", "VARIANCE"], "the variance of a sample", sampled),
+    row(F::ListAgg, &["LISTAGG"], "the strings concatenated with a separator", concatenated),
+    row(F::StddevPop, &["STDDEV_POP"], "the population standard deviation", averaged),
+    row(F::StddevSamp, &["STDDEV_SAMP", "STDDEV"], "the sample standard deviation", sampled),
+    row(F::VarPop, &["VAR_POP"], "the population variance", averaged),
+    row(F::VarSamp, &["VAR_SAMP", "VARIANCE"], "the sample variance", sampled),
     row(F::Collect, &["COLLECT"], "the values as a multiset", gathered),
-    row(F::ArrayAgg, &["ARRAY_AGG"], "the values as an array, NULLs too", listed),
+    row(F::ArrayAgg, &["ARRAY_AGG"], "the values as an array, including NULLs", listed),
     row(F::JsonArrayAgg, &["JSON_ARRAYAGG"], "the values as a JSON array", concatenated),
     row(F::JsonObjectAgg, &["JSON_OBJECTAGG"], "the keys and values as a JSON object", concatenated),
-    row(F::Percentile, &["PERCENTILE"], "the value below which this share of all is", ranked),
+    row(F::Percentile, &["PERCENTILE"], "the value at the given percentile", ranked),
     row(F::BitmapBuild, &["BITMAP_BUILD_AGG"], "the numbers as a bitmap", of_numbers),
     row(
         F::BitmapBuildCardinality,
         &["BITMAP_BUILD_CARDINALITY_AGG"],
-        "how many numbers there are",
+        "the number of distinct integers",
         of_numbers,
     ),
     row(F::BitmapAnd, &["BITMAP_AND_AGG"], "the numbers in all bitmaps", of_bitmaps),
     row(
         F::BitmapAndCardinality,
         &["BITMAP_AND_CARDINALITY_AGG"],
-        "how many numbers are in all bitmaps",
+        "the cardinality of the intersection of the bitmaps",
         of_bitmaps,
     ),
     row(F::BitmapOr, &["BITMAP_OR_AGG"], "the numbers in any bitmap", of_bitmaps),
     row(
         F::BitmapOrCardinality,
         &["BITMAP_OR_CARDINALITY_AGG"],
-        "how many numbers are in any bitmap",
+        "the cardinality of the union of the bitmaps",
         of_bitmaps,
     ),
-    row(F::BitmapXor, &["BITMAP_XOR_AGG"], "the numbers in an odd count of bitmaps", of_bitmaps),
+    row(F::BitmapXor, &["BITMAP_XOR_AGG"], "the numbers that occur in an odd number of bitmaps", of_bitmaps),
     row(
         F::BitmapXorCardinality,
         &["BITMAP_XOR_CARDINALITY_AGG"],
-        "how many numbers are in an odd count of bitmaps",
+        "the cardinality of the XOR of the bitmaps",
         of_bitmaps,
     ),
-    row(F::SingleValue, &["SINGLE_VALUE"], "the only value; an error of more rows", any),
-    over(F::RowNumber, &["ROW_NUMBER"], "the number of the row, from 1", counted),
-    over(F::Rank, &["RANK"], "the number of the first of the rows that are equal to it", counted),
-    over(F::DenseRank, &["DENSE_RANK"], "how many different rows there are up to it", counted),
-    over(F::Lag, &["LAG"], "the value of a row before", optional),
-    over(F::Lead, &["LEAD"], "the value of a row behind", optional),
-    over(F::Ntile, &["NTILE"], "the number of the row's share of n equal ones", shares),
-    over(F::PercentRank, &["PERCENT_RANK"], "which part of the other rows is before it", part),
-    over(F::CumeDist, &["CUME_DIST"], "which part of all rows is not behind it", part),
+    row(F::SingleValue, &["SINGLE_VALUE"], "the only value; an error if there are several rows", any),
+    over(F::RowNumber, &["ROW_NUMBER"], "the 1-based number of the row", counted),
+    over(F::Rank, &["RANK"], "the rank of the row, with gaps after ties", counted),
+    over(F::DenseRank, &["DENSE_RANK"], "the rank of the row, without gaps", counted),
+    over(F::Lag, &["LAG"], "the value of a preceding row", optional),
+    over(F::Lead, &["LEAD"], "the value of a following row", optional),
+    over(F::Ntile, &["NTILE"], "the row's bucket number among n equal buckets", shares),
+    over(
+        F::PercentRank,
+        &["PERCENT_RANK"],
+        "the relative rank: the fraction of the other rows that precede the row",
+        part,
+    ),
+    over(
+        F::CumeDist,
+        &["CUME_DIST"],
+        "the cumulative distribution: the fraction of rows that precede or tie with the row",
+        part,
+    ),
 ];
 
 /// The aggregate function of this name, in upper case.
@@ -187,7 +197,10 @@ pub(crate) fn aggregate(name: &str) -> Option<&'static Aggregate> {
 impl F {
     /// All that is known of it.
     fn row(self) -> &'static Aggregate {
-        TABLE.iter().find(|row| row.function == self).expect("every function has a row, which a test sees to")
+        TABLE
+            .iter()
+            .find(|row| row.function == self)
+            .expect("every function has a table entry; a test checks this")
     }
 
     /// Its name in SQL.

@@ -1,4 +1,5 @@
-//! The result types of aggregate functions, as Flink derives them, of the argument's type. `None`: they do not take it.
+//! Derives the result types of aggregate functions from their argument types, as Flink does. `None` means
+//! that the argument type is not supported.
 
 use streamkeeper_types::schema::{DataType, TypeKind};
 

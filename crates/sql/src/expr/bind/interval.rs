@@ -1,4 +1,5 @@
-//! Interval literals: `INTERVAL '1 00:00:05' DAY TO SECOND`, `INTERVAL '59.999' SECOND`, `INTERVAL '1-2' YEAR TO MONTH`.
+//! Binds interval literals: `INTERVAL '1 00:00:05' DAY TO SECOND`, `INTERVAL '59.999' SECOND`, `INTERVAL
+//! '1-2' YEAR TO MONTH`.
 
 use sqlparser::ast::{DateTimeField, Expr as Ast, Interval, UnaryOperator, Value};
 use sqlparser::tokenizer::Span;
@@ -16,7 +17,10 @@ pub(super) fn bind(interval: &Interval, span: Span) -> Result<ScalarExpr, SqlErr
         _ => return Err(SqlError::unsupported("an interval that is not a literal", span)),
     };
     let (Value::SingleQuotedString(text) | Value::Number(text, _)) = text else {
-        return Err(SqlError::validation("an interval is written INTERVAL '10' SECOND", span));
+        return Err(SqlError::validation(
+            "invalid interval literal: expected a form such as INTERVAL '10' SECOND",
+            span,
+        ));
     };
     let Some(first) = interval.leading_field.as_ref().and_then(unit) else {
         return Err(SqlError::validation(
@@ -26,9 +30,8 @@ pub(super) fn bind(interval: &Interval, span: Span) -> Result<ScalarExpr, SqlErr
     };
     let last = match &interval.last_field {
         None => first,
-        Some(field) => {
-            unit(field).ok_or_else(|| SqlError::validation("the interval's last unit is unknown", span))?
-        }
+        Some(field) => unit(field)
+            .ok_or_else(|| SqlError::validation("unknown end unit in the interval literal", span))?,
     };
     let invalid = || {
         let form = "for example '1 00:00:05' DAY TO SECOND, '10' MINUTE, '1-2' YEAR TO MONTH";

@@ -1,4 +1,6 @@
-//! The JSON functions with their clauses. Invariant: every behaviour that a query leaves out is written out in the call.
+//! Binds the JSON functions and their clauses.
+//!
+//! Invariant: the bound call spells out the default of every behavior clause that the query omits.
 
 use sqlparser::ast::{Expr as Ast, FunctionArg, FunctionArgExpr, FunctionArgumentList, Spanned};
 use sqlparser::tokenizer::Span;
@@ -51,7 +53,12 @@ pub(super) fn bind(
                 args.push(binder.bind(key)?);
                 value
             }
-            other => return Err(SqlError::validation(format!("{name} takes no argument `{other}`"), span)),
+            other => {
+                return Err(SqlError::validation(
+                    format!("{name} does not accept the argument `{other}`"),
+                    span,
+                ));
+            }
         };
         let (value, found) = parser::clauses(value);
         let bound = binder.bind(value)?;

@@ -1,4 +1,5 @@
-//! Literals and their types: `1` INT, `2147483648` BIGINT, `0.908` DECIMAL(4, 3), `1e3` DOUBLE, `'x'` CHAR(1).
+//! Binds literals and derives their types: `1` is INT, `2147483648` BIGINT, `0.908` DECIMAL(4, 3), `1e3`
+//! DOUBLE, `'x'` CHAR(1).
 
 use std::sync::Arc;
 
@@ -42,7 +43,7 @@ pub(super) fn negative(expr: &Ast, span: Span) -> Option<Result<ScalarExpr, SqlE
 fn number(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
     let invalid = |why: &str| SqlError::validation(format!("Numeric literal '{text}' {why}"), span);
     if text.contains(['e', 'E']) {
-        let value: f64 = text.parse().map_err(|_| invalid("is no number"))?;
+        let value: f64 = text.parse().map_err(|_| invalid("is not a valid number"))?;
         if !value.is_finite() {
             return Err(invalid("out of range of DOUBLE"));
         }
@@ -73,7 +74,8 @@ fn hex(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
     let digit = |b: u8| (b as char).to_digit(16).map(|d| d as u8);
     let pairs: Option<Vec<u8>> =
         text.as_bytes().chunks(2).map(|pair| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?)).collect();
-    let bytes = pairs.ok_or_else(|| SqlError::validation(format!("X'{text}' is no binary literal"), span))?;
+    let bytes = pairs
+        .ok_or_else(|| SqlError::validation(format!("X'{text}' is not a valid binary literal"), span))?;
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     let array: ArrayRef = Arc::new(BinaryArray::from(vec![bytes.as_slice()]));
     Ok(literal(array, DataType::from(TypeKind::Binary(length)).not_null()))
@@ -83,7 +85,10 @@ fn hex(text: &str, span: Span) -> Result<ScalarExpr, SqlError> {
 /// fraction.
 pub(super) fn typed(data_type: &AstType, text: &Value, span: Span) -> Result<ScalarExpr, SqlError> {
     let Value::SingleQuotedString(text) = text else {
-        return Err(SqlError::validation("a typed literal is written DATE '2020-01-01'", span));
+        return Err(SqlError::validation(
+            "invalid typed literal: expected a form such as DATE '2020-01-01'",
+            span,
+        ));
     };
     let mut kind = parser::data_type(data_type).map_err(|e| e.at(span))?.kind;
     if let TypeKind::Timestamp(precision) | TypeKind::Time(precision) = &mut kind {

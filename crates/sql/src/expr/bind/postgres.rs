@@ -1,7 +1,7 @@
-//! Operators and functions as PostgreSQL has them, where that depends on the types of their arguments.
+//! Operators and functions with PostgreSQL semantics, where those depend on the argument types.
 //!
-//! The server of its protocol writes these calls into the queries of its clients, as `` `$PG name`(…) ``. So a view that such a query reads keeps Flink's
-//! meaning.
+//! The PostgreSQL protocol server inserts these calls into client queries, as `` `$PG name`(…) ``. A view
+//! that such a query reads therefore keeps Flink's semantics.
 
 use streamkeeper_types::schema::{DataType, TypeKind};
 
@@ -10,7 +10,7 @@ use crate::expr::{
     FunctionError, ScalarExpr, call, cast, literal_int, literal_interval_day_time, literal_string, live,
 };
 
-/// What their names begin with.
+/// Name prefix of the functions with PostgreSQL semantics.
 pub const PREFIX: &str = "$PG ";
 
 const DAY_MS: i64 = 86_400_000;

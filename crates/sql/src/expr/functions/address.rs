@@ -1,4 +1,4 @@
-//! IPv4 addresses as numbers, and back.
+//! Functions that convert between IPv4 addresses and integers.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -16,15 +16,14 @@ use crate::expr::eval::Args;
 pub(crate) const TABLE: &[Function] = &[
     function(
         "INET_ATON",
-        "the IPv4 address as a number; NULL of what is none",
+        "the IPv4 address as an integer; NULL if it is invalid",
         "S",
         |_| TypeKind::BigInt,
         Always,
         to_number,
     )
     .total(),
-    function("INET_NTOA", "the IPv4 address that the number stands for", "L", string, Always, to_text)
-        .total(),
+    function("INET_NTOA", "the IPv4 address for the integer", "L", string, Always, to_text).total(),
 ];
 
 fn to_number(a: &Args<'_>) -> Result<ArrayRef, EvalError> {

@@ -1,5 +1,5 @@
-//! Functions on BITMAP: sets of unsigned 32-bit numbers, in the portable form that all Roaring libraries read. An INT below zero
-//! stands for the unsigned number of the same bits.
+//! Functions on BITMAP: sets of unsigned 32-bit integers in the portable Roaring format. A negative INT is
+//! reinterpreted as the unsigned integer with the same bits.
 
 use std::ops::{BitAnd, BitOr, BitXor, Sub};
 use std::sync::Arc;
@@ -26,10 +26,10 @@ pub(crate) const TABLE: &[Function] = &[
     combines("BITMAP_ANDNOT", "the first bitmap's numbers that are not in the second", |a| {
         combine(a, Sub::sub)
     }),
-    inferred("BITMAP_BUILD", "the bitmap of the array's numbers, without NULLs", "R", built, build),
+    inferred("BITMAP_BUILD", "a bitmap of the array's integers, ignoring NULLs", "R", built, build),
     function(
         "BITMAP_CARDINALITY",
-        "how many numbers there are",
+        "the number of integers in the bitmap",
         "P",
         |_| TypeKind::BigInt,
         OfArguments,
@@ -37,7 +37,7 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     function(
         "BITMAP_FROM_BYTES",
-        "the bitmap in Roaring's portable form",
+        "the bitmap deserialized from the portable Roaring format",
         "X",
         |_| TypeKind::Bitmap,
         OfArguments,
@@ -46,16 +46,21 @@ pub(crate) const TABLE: &[Function] = &[
     combines("BITMAP_OR", "the numbers in either bitmap", |a| combine(a, BitOr::bitor)),
     function(
         "BITMAP_TO_ARRAY",
-        "the numbers in order",
+        "the bitmap's integers as a sorted array",
         "P",
         |_| TypeKind::Array(Box::new(DataType::from(TypeKind::Int))),
         OfArguments,
         to_array,
     ),
-    function("BITMAP_TO_BYTES", "Roaring's portable form of the bitmap", "P", bytes, OfArguments, |a| {
-        a.values[0].clone().into_array(a.rows)
-    }),
-    function("BITMAP_TO_STRING", "the numbers as {1,2}", "P", string, OfArguments, |a| {
+    function(
+        "BITMAP_TO_BYTES",
+        "the bitmap serialized in the portable Roaring format",
+        "P",
+        bytes,
+        OfArguments,
+        |a| a.values[0].clone().into_array(a.rows),
+    ),
+    function("BITMAP_TO_STRING", "the bitmap as a string, such as {1,2}", "P", string, OfArguments, |a| {
         require_expansion(a.values[0].array(), TEXT_BYTES)?;
         let bitmap = a.bin(0);
         texts(a, |i, out| {
@@ -63,7 +68,7 @@ pub(crate) const TABLE: &[Function] = &[
             Some(())
         })
     }),
-    combines("BITMAP_XOR", "the numbers in one of the bitmaps only", |a| combine(a, BitXor::bitxor)),
+    combines("BITMAP_XOR", "the numbers in exactly one of the two bitmaps", |a| combine(a, BitXor::bitxor)),
 ];
 
 /// The bytes that a number takes while a bitmap is formatted as text.
@@ -78,7 +83,7 @@ pub(crate) fn require_expansion(bitmaps: &ArrayRef, bytes: usize) -> Result<(), 
 
 /// The bitmap in these bytes.
 pub(crate) fn read(bytes: &[u8]) -> Result<RoaringBitmap, EvalError> {
-    RoaringBitmap::deserialize_from(bytes).map_err(|e| EvalError(format!("the bytes are no bitmap: {e}")))
+    RoaringBitmap::deserialize_from(bytes).map_err(|e| EvalError(format!("invalid serialized bitmap: {e}")))
 }
 
 /// The bytes of a bitmap.

@@ -1,6 +1,7 @@
-//! Arrays, maps and rows: what their functions take and give.
+//! Signatures and type inference of the ARRAY, MAP and ROW functions.
 //!
-//! Invariant: arrays of one call have the same element type, and an element that is looked for has it too.
+//! Invariant: all array arguments of a call, and any element that is searched for, have the same element
+//! type.
 
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
@@ -13,12 +14,14 @@ use crate::expr::{ScalarExpr, cast};
 
 pub(crate) const TABLE: &[Function] = &[
     inferred("ARRAY", "an array of the values", "A*", array, lists::array).form("ARRAY[value, …]"),
-    inferred("ARRAY_APPEND", "the array with one more element at its end", "RA", with_element, |a| {
+    inferred("ARRAY_APPEND", "the array with the element appended", "RA", with_element, |a| {
         lists::concat(a, &[0, 1])
     }),
-    inferred("ARRAY_CONCAT", "the arrays one behind the other", "R*", one_type, lists::concat_all),
+    inferred("ARRAY_CONCAT", "the concatenation of the arrays", "R*", one_type, lists::concat_all),
     inferred("ARRAY_CONTAINS", "whether the element is in the array", "RA", contains, lists::contains),
-    inferred("ARRAY_DISTINCT", "the array with each element once", "R", same, |a| lists::set(a, |_, _| true)),
+    inferred("ARRAY_DISTINCT", "the array without duplicate elements", "R", same, |a| {
+        lists::set(a, |_, _| true)
+    }),
     inferred("ARRAY_EXCEPT", "the first array's elements that are not in the second", "RR", one_type, |a| {
         lists::set(a, |_, in_second| !in_second)
     }),
@@ -27,7 +30,7 @@ pub(crate) const TABLE: &[Function] = &[
     }),
     inferred(
         "ARRAY_JOIN",
-        "the elements as a text, with a separator, and a text for NULL",
+        "the elements joined with a delimiter, with an optional replacement for NULL",
         "RS[S",
         join,
         lists::join,
@@ -36,26 +39,26 @@ pub(crate) const TABLE: &[Function] = &[
     inferred("ARRAY_MIN", "the least element", "R", an_element, |a| lists::extreme(a, false)),
     inferred(
         "ARRAY_POSITION",
-        "where the element is first, from 1; 0 if it is not there",
+        "the 1-based position of the element's first occurrence; 0 if it is not found",
         "RA",
         position,
         lists::position,
     ),
-    inferred("ARRAY_PREPEND", "the array with one more element at its start", "RA", with_element, |a| {
+    inferred("ARRAY_PREPEND", "the array with the element prepended", "RA", with_element, |a| {
         lists::concat(a, &[1, 0])
     }),
     inferred("ARRAY_REMOVE", "the array without this element", "RA", remove, lists::remove),
-    inferred("ARRAY_REVERSE", "the array from its end to its start", "R", same, lists::reverse),
+    inferred("ARRAY_REVERSE", "the array in reverse order", "R", same, lists::reverse),
     inferred("ARRAY_SLICE", "the part of the array between two positions", "RI[I", part, lists::slice),
     inferred(
         "ARRAY_SORT",
-        "the array in order: ascending unless FALSE, and NULLs first unless FALSE",
+        "the sorted array: ascending unless FALSE, and NULLs first unless FALSE",
         "R[BB",
         part,
         lists::sort,
     ),
-    inferred("ARRAY_UNION", "the elements of both arrays, each once", "RR", one_type, lists::union),
-    inferred("CARDINALITY", "how many elements or entries there are", "A", cardinality, maps::cardinality),
+    inferred("ARRAY_UNION", "the elements of both arrays, without duplicates", "RR", one_type, lists::union),
+    inferred("CARDINALITY", "the number of elements or entries", "A", cardinality, maps::cardinality),
     inferred("ELEMENT", "the only element of the array", "R", element, lists::element),
     inferred("ELT", "the argument at this position", "AA*", choose, lists::choose).form("ELT(INT, value, …)"),
     inferred("FIELD", "a field of the row", "AA", field, maps::field).form("row.field").total(),
@@ -73,7 +76,7 @@ pub(crate) const TABLE: &[Function] = &[
     inferred("MAP_KEYS", "the keys as an array", "M", keys, |a| maps::parts(a, Some(0))),
     inferred(
         "MAP_UNION",
-        "the entries of all maps; of a key, the last map's value",
+        "the entries of all maps; for a duplicate key, the last map's value wins",
         "M*",
         one_type,
         maps::union,
@@ -81,7 +84,7 @@ pub(crate) const TABLE: &[Function] = &[
     inferred("MAP_VALUES", "the values as an array", "M", values, |a| maps::parts(a, Some(1))),
     function(
         "$REPEATED",
-        "an array of so many elements, none for less than one",
+        "an array of the given length; empty if the length is less than one",
         "L",
         |_| array_of(TypeKind::Boolean.into()),
         OfArguments,

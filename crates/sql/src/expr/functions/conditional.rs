@@ -1,6 +1,6 @@
-//! Functions that choose among their arguments, and the type of one.
+//! Conditional functions (COALESCE, IF, IFNULL, NULLIF), and TYPEOF.
 //!
-//! Invariant: they are written with CASE, which evaluates only what it gives.
+//! Invariant: conditional functions are rewritten to CASE, which evaluates only the selected branch.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use crate::expr::{ScalarExpr, call, literal, literal_null};
 
 pub(crate) const TABLE: &[Function] = &[
     written("COALESCE", "the first argument that is not NULL", "A*", coalesce),
-    written("IF", "the second argument where the condition is true, else the third", "BAA", if_else),
-    written("IFNULL", "the first argument, or the second where it is NULL", "A*", coalesce)
+    written("IF", "the second argument if the condition is true, otherwise the third", "BAA", if_else),
+    written("IFNULL", "the first argument, or the second if the first is NULL", "A*", coalesce)
         .form("IFNULL(any, any)"),
-    written("NULLIF", "NULL where both arguments are equal, else the first", "AA", null_if),
-    written("TYPEOF", "the name of the argument's type, with TRUE its longer one", "A[B", type_of),
+    written("NULLIF", "NULL if both arguments are equal, otherwise the first", "AA", null_if),
+    written("TYPEOF", "the name of the argument's type; with TRUE, its long form", "A[B", type_of),
 ];
 
 /// Unlike CASE's, the condition's NULL counts.

@@ -1,4 +1,4 @@
-//! Digests, and strings as bytes: encodings, hexadecimal, Base64, URLs.
+//! Hash functions and string encodings: character sets, hexadecimal, Base64 and URLs.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -18,10 +18,24 @@ use crate::expr::EvalError;
 use crate::expr::eval::Args;
 
 pub(crate) const TABLE: &[Function] = &[
-    function("DECODE", "the bytes as a text of this character set", "XS", string, OfArguments, decode),
-    function("ENCODE", "the text as bytes of this character set", "SS", bytes, OfArguments, encode),
-    function("FROM_BASE64", "the text that was written in Base64", "S", string, OfArguments, from_base64),
-    function("HEX", "the number or text in hexadecimal digits", "A", string, OfArguments, hex),
+    function(
+        "DECODE",
+        "the bytes decoded to a string with the given character set",
+        "XS",
+        string,
+        OfArguments,
+        decode,
+    ),
+    function(
+        "ENCODE",
+        "the string encoded to bytes with the given character set",
+        "SS",
+        bytes,
+        OfArguments,
+        encode,
+    ),
+    function("FROM_BASE64", "the string decoded from Base64", "S", string, OfArguments, from_base64),
+    function("HEX", "the integer or string in hexadecimal", "A", string, OfArguments, hex),
     function(
         "MD5",
         "the MD5 hash in hexadecimal digits",
@@ -33,7 +47,8 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "PARSE_URL",
-        "a part of the URL: HOST, PATH, QUERY, REF, PROTOCOL, AUTHORITY, FILE or USERINFO; of the query one parameter",
+        "a part of the URL: HOST, PATH, QUERY, REF, PROTOCOL, AUTHORITY, FILE or USERINFO; with \
+         QUERY and a key, that parameter",
         "SS[S",
         string,
         Always,
@@ -49,7 +64,7 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     function(
         "SHA2",
-        "the SHA-2 hash of so many bits in hexadecimal digits",
+        "the SHA-2 hash of the given bit length in hexadecimal digits",
         "SI",
         |_| TypeKind::Varchar(128),
         OfArguments,
@@ -88,22 +103,22 @@ pub(crate) const TABLE: &[Function] = &[
         OfArguments,
         digest::<Sha512>,
     ),
-    function("TO_BASE64", "the text in Base64", "S", string, OfArguments, |a| {
+    function("TO_BASE64", "the string encoded in Base64", "S", string, OfArguments, |a| {
         let text = a.str(0);
         texts(a, |i, out| {
             base64::append(text.get(i)?.as_bytes(), out);
             Some(())
         })
     }),
-    function("UNHEX", "the bytes that the hexadecimal digits say", "S", bytes, Always, unhex),
-    function("URL_DECODE", "the text that was written for a URL", "S", string, Always, |a| {
+    function("UNHEX", "the bytes decoded from hexadecimal", "S", bytes, Always, unhex),
+    function("URL_DECODE", "the URL-decoded string", "S", string, Always, |a| {
         let text = a.str(0);
         texts(a, |i, out| {
             out.push_str(&url_decode(text.get(i)?)?);
             Some(())
         })
     }),
-    function("URL_ENCODE", "the text as it is written in a URL", "S", string, Always, |a| {
+    function("URL_ENCODE", "the URL-encoded string", "S", string, Always, |a| {
         let text = a.str(0);
         texts(a, |i, out| {
             url_encode(text.get(i)?, out);
@@ -145,7 +160,7 @@ fn sha2(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     });
     match unknown {
         Some(length) => {
-            Err(EvalError(format!("the length has to be 224, 256, 384 or 512 bits, but was {length}")))
+            Err(EvalError(format!("the hash length must be 224, 256, 384 or 512 bits, but was {length}")))
         }
         None => result,
     }
@@ -227,7 +242,8 @@ fn charset(name: &str) -> Result<Charset, EvalError> {
         "UTF-16LE" => Charset::Utf16 { big: false, marked: false },
         _ => {
             return Err(EvalError(format!(
-                "the character set '{name}' is unknown; it has to be US-ASCII, ISO-8859-1, UTF-8, UTF-16, UTF-16BE or UTF-16LE"
+                "unknown character set '{name}'; expected US-ASCII, ISO-8859-1, UTF-8, UTF-16, \
+                 UTF-16BE or UTF-16LE"
             )));
         }
     })

@@ -1,6 +1,6 @@
-//! Functions on JSON texts: paths into them, and values written as JSON.
+//! JSON functions: path queries on JSON strings, and construction of JSON from SQL values.
 //!
-//! Invariant: a number keeps the digits it was written with; its exponent is written as Java's `BigDecimal` does.
+//! Invariant: numbers keep their original digits, and exponents are formatted as by Java's `BigDecimal`.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -20,13 +20,21 @@ use crate::expr::eval::Args;
 use crate::expr::{EvalError, FunctionError, ScalarExpr};
 use crate::zone::Zone;
 
-/// The arguments after the text and the path say what happens on EMPTY and on ERROR; see the binder's `json`.
+/// The JSON functions. The arguments after the string and the path encode the ON EMPTY and ON ERROR behavior;
+/// see the binder's `json` module.
 pub(crate) const TABLE: &[Function] = &[
-    function("IS JSON", "whether the text is JSON, of a kind", "SS", boolean, Never, is_json)
-        .form("text IS [NOT] JSON [VALUE | SCALAR | ARRAY | OBJECT]"),
+    function(
+        "IS JSON",
+        "whether the string is valid JSON, optionally of the given kind",
+        "SS",
+        boolean,
+        Never,
+        is_json,
+    )
+    .form("text IS [NOT] JSON [VALUE | SCALAR | ARRAY | OBJECT]"),
     function(
         "JSON",
-        "the text as JSON that goes into other JSON as it is",
+        "the string as raw JSON, which other JSON functions embed without quoting",
         "S",
         string,
         OfArguments,
@@ -34,26 +42,26 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     inferred("JSON_ARRAY", "a JSON array of the values", "SS[A*", of_writable, array)
         .form("JSON_ARRAY(value, … [NULL | ABSENT ON NULL])"),
-    function("JSON_EXISTS", "whether the path leads to something", "SSS", boolean, Always, exists)
+    function("JSON_EXISTS", "whether the path matches a value", "SSS", boolean, Always, exists)
         .form("JSON_EXISTS(text, path [TRUE | FALSE | UNKNOWN | ERROR ON ERROR])"),
     inferred("JSON_OBJECT", "a JSON object of the keys and values", "SS[A*", of_writable, object)
         .form("JSON_OBJECT([KEY] key VALUE value, … [NULL | ABSENT ON NULL])"),
-    function("JSON_QUERY", "the JSON that the path leads to", "SSSSSS", string, Always, query)
+    function("JSON_QUERY", "the JSON object or array at the path", "SSSSSS", string, Always, query)
         .form("JSON_QUERY(text, path [RETURNING ARRAY<STRING>] [… WRAPPER] [… ON EMPTY] [… ON ERROR])"),
-    function("JSON_QUOTE", "the text as a JSON string, in ASCII", "S", string, OfArguments, quote),
+    function("JSON_QUOTE", "the string quoted as a JSON string, in ASCII", "S", string, OfArguments, quote),
     function("JSON_ELEMENTS", "the elements of the JSON array", "S", strings, Always, elements)
         .form("(JSON_QUERY(… RETURNING ARRAY<STRING>))"),
     inferred("JSON_STRING", "the value as JSON", "A", of_writable_or_null, json_string)
-        .form("JSON_STRING(value that is no date, time of day or interval)"),
+        .form("JSON_STRING(value other than a date, time or interval)"),
     function(
         "JSON_UNQUOTE",
-        "the text that the JSON string says; what is none stays as it is",
+        "the JSON string unquoted; any other input is returned unchanged",
         "S",
         string,
         OfArguments,
         unquote,
     ),
-    function("JSON_VALUE", "the single value that the path leads to", "SSSSSS", string, Always, value)
+    function("JSON_VALUE", "the scalar value at the path", "SSSSSS", string, Always, value)
         .form("JSON_VALUE(text, path [RETURNING type] [… ON EMPTY] [… ON ERROR])"),
 ];
 
@@ -122,7 +130,7 @@ fn unquote(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// What a path leads to in a text.
+/// The result of evaluating a JSON path.
 enum Found {
     Value(Json),
     /// Nothing, or null, on a lax path.
@@ -131,7 +139,7 @@ enum Found {
     Wrong(String),
 }
 
-/// The paths of one call on one batch, of which the last is kept parsed.
+/// Caches the most recently parsed path for one call on one batch.
 #[derive(Default)]
 struct Paths {
     last: Option<(String, Option<Path>)>,
@@ -144,16 +152,16 @@ impl Paths {
             self.last = Some((path.to_owned(), Path::parse(path)));
         }
         let Some((_, Some(parsed))) = &self.last else {
-            let advice = "write one as 'lax $.field[0]' or 'strict $'";
-            return (Found::Wrong(format!("'{path}' is no JSON path; {advice}")), false);
+            let advice = "expected a form such as 'lax $.field[0]' or 'strict $'";
+            return (Found::Wrong(format!("'{path}' is not a valid JSON path; {advice}")), false);
         };
         let found = match Json::parse(text) {
             None if parsed.lax => Found::Empty,
             None => Found::Wrong(format!("'{text}' is not JSON")),
-            Some(Json::Null) => Found::Wrong("the text is JSON's null, which no path leads into".into()),
+            Some(Json::Null) => Found::Wrong("cannot apply a path to the JSON value null".into()),
             Some(json) => match parsed.find(&json) {
                 None | Some(Json::Null) if parsed.lax => Found::Empty,
-                None | Some(Json::Null) => Found::Wrong(format!("the path leads nowhere in '{text}'")),
+                None | Some(Json::Null) => Found::Wrong(format!("the path matches nothing in '{text}'")),
                 Some(value) => Found::Value(value),
             },
         };
@@ -169,10 +177,10 @@ fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let (found, lax) = paths.find(text.get(i)?, path.get(i)?);
         let (behaviour, default, why) = match found {
             Found::Value(Json::Array(_) | Json::Object(_)) if lax => {
-                (on_empty.get(i), empty.get(i), "no scalar".to_owned())
+                (on_empty.get(i), empty.get(i), "the result is not a scalar".to_owned())
             }
             Found::Value(Json::Array(_) | Json::Object(_)) => {
-                (on_error.get(i), error.get(i), "no scalar".into())
+                (on_error.get(i), error.get(i), "the result is not a scalar".into())
             }
             Found::Value(Json::Text(found)) => {
                 out.push_str(&found);
@@ -182,7 +190,7 @@ fn value(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 scalar.write(out);
                 return Some(());
             }
-            Found::Empty => (on_empty.get(i), empty.get(i), "an empty result".into()),
+            Found::Empty => (on_empty.get(i), empty.get(i), "the result is empty".into()),
             Found::Wrong(why) => (on_error.get(i), error.get(i), why),
         };
         match behaviour {
@@ -227,16 +235,19 @@ fn query(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                 };
                 match value {
                     Json::Object(_) if returning.get(i) == Some("ARRAY") => {
-                        (on_error.get(i), "an object".to_owned())
+                        (on_error.get(i), "the result is an object, not an array".to_owned())
                     }
                     Json::Array(_) | Json::Object(_) => {
                         value.write(out);
                         return Some(());
                     }
-                    _ => (if lax { on_empty.get(i) } else { on_error.get(i) }, "a scalar".to_owned()),
+                    _ => (
+                        if lax { on_empty.get(i) } else { on_error.get(i) },
+                        "the result is a scalar".to_owned(),
+                    ),
                 }
             }
-            Found::Empty => (on_empty.get(i), "an empty result".into()),
+            Found::Empty => (on_empty.get(i), "the result is empty".into()),
             Found::Wrong(why) => (on_error.get(i), why),
         };
         match behaviour {

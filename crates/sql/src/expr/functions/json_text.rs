@@ -1,11 +1,11 @@
-//! Reading and writing JSON.
+//! Parses and serializes JSON.
 //!
-//! Invariant: a number keeps its digits, as Java's `BigDecimal` does; a document is at most [`DEPTH`] deep, so that reading cannot overflow the
-//! stack.
+//! Invariants: numbers keep their digits, as with Java's `BigDecimal`. Nesting is limited to [`DEPTH`]
+//! levels, so that parsing cannot overflow the stack.
 
 use std::cmp::Ordering;
 
-/// How deep a document may nest.
+/// Maximum nesting depth of a document.
 const DEPTH: usize = 512;
 
 /// A JSON value.

@@ -1,7 +1,7 @@
-//! Functions on arrays.
+//! Kernels of the array functions.
 //!
-//! Invariant: a resulting array is a choice of elements of the arguments; elements are moved by one gather a batch, and
-//! compared by their row encoding, in which NULLs are equal and come first.
+//! Invariant: a result array is a selection of the arguments' elements. Elements are copied with one gather
+//! per batch, and compared by their row encoding, in which NULLs are equal and sort first.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use crate::expr::equality::in_order;
 use crate::expr::eval::Args;
 use crate::expr::{ColumnarValue, EvalError, budget};
 
-/// An argument that is an array: where in `values` the elements of a row are.
+/// An ARRAY argument, which maps each row to its range of elements in `values`.
 pub(crate) struct Lists<'a> {
     list: &'a ListArray,
     scalar: bool,
@@ -43,7 +43,7 @@ impl<'a> Lists<'a> {
     }
 }
 
-/// An element as `(which source, which place in it)`.
+/// An element as `(source array, index in that array)`.
 pub(crate) type Place = (usize, usize);
 
 /// The chosen elements of each row as arrays of the call's type; NULL where `choose` gives `None`.
@@ -65,7 +65,7 @@ pub(crate) fn gather(
         offsets.push(end.map_err(|_| EvalError("the arrays of a batch have too many elements".into()))?);
     }
     let ArrowType::List(item) = a.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is no array", a.data_type.kind)));
+        return Err(EvalError(format!("{} is not an array", a.data_type.kind)));
     };
     let values = interleave(sources, &places)?;
     let offsets = OffsetBuffer::new(offsets.into());
@@ -282,7 +282,7 @@ pub(crate) fn element(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let lists = Lists::new(a, 0);
     pick(a, lists.values(), |row| match lists.get(row) {
         Some(range) if range.len() > 1 => {
-            Err(EvalError(format!("the array has {} elements, more than one", range.len())))
+            Err(EvalError(format!("the array has {} elements, but at most one is allowed", range.len())))
         }
         Some(range) => Ok(range.into_iter().next()),
         None => Ok(None),
@@ -334,7 +334,7 @@ pub(crate) fn repeated(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         let count = usize::try_from(times.get(row).unwrap_or(0)).unwrap_or(0);
         if count > MAX_REPEATED {
             return Err(EvalError(format!(
-                "a row is there {count} times, which is more than {MAX_REPEATED}"
+                "a row occurs {count} times, which exceeds the maximum of {MAX_REPEATED}"
             )));
         }
         elements += count;
@@ -345,5 +345,5 @@ pub(crate) fn repeated(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     Ok(Arc::new(lists.finish()))
 }
 
-/// How often one row may be repeated.
+/// Maximum number of times that one row may be repeated.
 const MAX_REPEATED: usize = 1 << 24;

@@ -1,6 +1,7 @@
-//! Functions on maps and rows, and the access to elements.
+//! Kernels of the MAP and ROW functions, and of element access.
 //!
-//! Invariant: the entries of a map stay in the order in which its keys first came; of equal keys the last value counts.
+//! Invariant: map entries keep the order in which their keys first appeared. For duplicate keys, the last
+//! value wins.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ fn entries(a: &Args<'_>, i: usize, row: usize) -> Option<std::ops::Range<usize>>
     map.is_valid(row).then(|| offsets[row] as usize..offsets[row + 1] as usize)
 }
 
-/// Collects entries; an entry is a place of its key and one of its value.
+/// Builds maps from entries, each a reference to a key and a reference to a value.
 struct Entries {
     keys: Vec<Place>,
     values: Vec<Place>,
@@ -53,14 +54,14 @@ impl Entries {
 
     fn finish(self, a: &Args<'_>, keys: &[&dyn Array], values: &[&dyn Array]) -> Result<ArrayRef, EvalError> {
         let ArrowType::Map(field, sorted) = a.data_type.to_arrow() else {
-            return Err(EvalError(format!("{} is no map", a.data_type.kind)));
+            return Err(EvalError(format!("{} is not a map", a.data_type.kind)));
         };
         let ArrowType::Struct(fields) = field.data_type().clone() else {
-            return Err(EvalError("a map has entries of keys and values".into()));
+            return Err(EvalError("map entries must consist of a key and a value".into()));
         };
         let keys = interleave(keys, &self.keys)?;
         if keys.null_count() > 0 {
-            return Err(EvalError("a key of a map is NULL".into()));
+            return Err(EvalError("a map key must not be NULL".into()));
         }
         let columns = vec![keys, interleave(values, &self.values)?];
         let entries = StructArray::try_new(fields, columns, None)?;
@@ -151,14 +152,14 @@ pub(crate) fn from_arrays(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 pub(crate) fn parts(a: &Args<'_>, column: Option<usize>) -> Result<ArrayRef, EvalError> {
     let map = a.values[0].array().as_map();
     let ArrowType::List(item) = a.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is no array", a.data_type.kind)));
+        return Err(EvalError(format!("{} is not an array", a.data_type.kind)));
     };
     let values: ArrayRef = match (column, item.data_type()) {
         (Some(column), _) => Arc::clone(map.entries().column(column)),
         (None, ArrowType::Struct(fields)) => {
             Arc::new(StructArray::try_new(fields.clone(), map.entries().columns().to_vec(), None)?)
         }
-        (None, other) => return Err(EvalError(format!("an entry is a row, not {other}"))),
+        (None, other) => return Err(EvalError(format!("a map entry must be a row, not {other}"))),
     };
     Ok(Arc::new(ListArray::try_new(item, map.offsets().clone(), values, map.nulls().cloned())?))
 }
@@ -183,9 +184,7 @@ pub(crate) fn item(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         return pick(a, lists.values(), |row| {
             let (Some(range), Some(at)) = (lists.get(row), at.get(row)) else { return Ok(None) };
             let Some(skipped) = usize::try_from(at).ok().and_then(|at| at.checked_sub(1)) else {
-                return Err(EvalError(format!(
-                    "the first element of an array is number 1, but {at} is asked for"
-                )));
+                return Err(EvalError(format!("array indices start at 1, but the index is {at}")));
             };
             Ok((skipped < range.len()).then(|| range.start + skipped))
         });
@@ -212,7 +211,7 @@ pub(crate) fn item(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `ROW(a, b, …)`.
 pub(crate) fn row(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let ArrowType::Struct(fields) = a.data_type.to_arrow() else {
-        return Err(EvalError(format!("{} is no row", a.data_type.kind)));
+        return Err(EvalError(format!("{} is not a row", a.data_type.kind)));
     };
     let columns = a.values.iter().map(|v| v.clone().into_array(a.rows)).collect::<Result<Vec<_>, _>>()?;
     Ok(Arc::new(StructArray::try_new(fields, columns, None)?))
@@ -221,7 +220,7 @@ pub(crate) fn row(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
 /// `row.name`: NULL when the row is.
 pub(crate) fn field(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let TypeKind::Row(fields) = &a.types[0].kind else {
-        return Err(EvalError(format!("{} is no row", a.types[0].kind)));
+        return Err(EvalError(format!("{} is not a row", a.types[0].kind)));
     };
     let name = text(a.values[1].array());
     let Some(at) = fields.iter().position(|f| name == Some(&f.name)) else {

@@ -1,7 +1,7 @@
-//! Functions on numbers, and GREATEST, LEAST, RAND and UUID.
+//! Mathematical functions, and GREATEST, LEAST, RAND and UUID.
 //!
-//! Invariant: what Flink computes in DOUBLE gets DOUBLE arguments; ABS, SIGN, CEIL, FLOOR, ROUND and TRUNCATE keep the
-//! kind of number they get.
+//! Invariant: functions that Flink computes in DOUBLE receive DOUBLE arguments. ABS, SIGN, CEIL, FLOOR, ROUND
+//! and TRUNCATE preserve the numeric type of their argument.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -29,7 +29,7 @@ use crate::expr::types::{common_type, exact_digits, is_numeric};
 use crate::expr::{EvalError, FunctionError, ScalarExpr, call, literal_int};
 
 pub(crate) const TABLE: &[Function] = &[
-    function("ABS", "the number without its sign", "N", first, OfArguments, abs).total(),
+    function("ABS", "the absolute value", "N", first, OfArguments, abs).total(),
     function("ACOS", "the arc cosine", "D", double, OfArguments, |a| unary(a, f64::acos)),
     function("ASIN", "the arc sine", "D", double, OfArguments, |a| unary(a, f64::asin)),
     function("ATAN", "the arc tangent", "D", double, OfArguments, |a| unary(a, f64::atan)),
@@ -39,7 +39,7 @@ pub(crate) const TABLE: &[Function] = &[
     function("BIN", "the integer's binary digits", "L", string, OfArguments, bin),
     inferred(
         "CEIL",
-        "the next whole number, or the end of the unit that the time is in",
+        "the number rounded up to an integer, or the time rounded up to the unit",
         "A[S",
         whole_type,
         |a| {
@@ -57,7 +57,7 @@ pub(crate) const TABLE: &[Function] = &[
     function("COS", "the cosine", "D", double, OfArguments, |a| unary(a, f64::cos)),
     function("COSH", "the hyperbolic cosine", "D", double, OfArguments, |a| unary(a, f64::cosh)),
     function("COT", "the cotangent", "D", double, OfArguments, |a| unary(a, |x| 1.0 / x.tan())),
-    function("DEGREES", "radians in degrees", "D", double, OfArguments, |a| {
+    function("DEGREES", "radians converted to degrees", "D", double, OfArguments, |a| {
         unary(a, |x| x * (180.0 / std::f64::consts::PI))
     }),
     function("E", "the base of the natural logarithm", "", double, Never, |a| {
@@ -66,7 +66,7 @@ pub(crate) const TABLE: &[Function] = &[
     function("EXP", "e to the power of the number", "D", double, OfArguments, |a| unary(a, f64::exp)).total(),
     inferred(
         "FLOOR",
-        "the whole number before, or the start of the unit that the time is in",
+        "the number rounded down to an integer, or the time rounded down to the unit",
         "A[S",
         whole_type,
         |a| {
@@ -90,34 +90,31 @@ pub(crate) const TABLE: &[Function] = &[
     function("LN", "the natural logarithm", "D", double, OfArguments, |a| unary(a, f64::ln)).total(),
     function(
         "LOG",
-        "the natural logarithm, or that to the first argument's base",
+        "the natural logarithm; with two arguments, the first is the base",
         "D[D",
         double,
         OfArguments,
         log,
     )
     .total(),
-    function("LOG10", "the logarithm to the base of 10", "D", double, OfArguments, |a| unary(a, f64::log10))
-        .total(),
-    function("LOG2", "the logarithm to the base of 2", "D", double, OfArguments, |a| {
+    function("LOG10", "the base-10 logarithm", "D", double, OfArguments, |a| unary(a, f64::log10)).total(),
+    function("LOG2", "the base-2 logarithm", "D", double, OfArguments, |a| {
         unary(a, |x| x.ln() / std::f64::consts::LN_2)
     })
     .total(),
-    written("MOD", "what is left of the first number after a division by the second", "AA", |args| {
-        call("%", args)
-    })
-    .form("MOD(number, number)"),
+    written("MOD", "the remainder of the first number divided by the second", "AA", |args| call("%", args))
+        .form("MOD(number, number)"),
     function("PI", "the number pi", "", double, Never, |a| constant(a, std::f64::consts::PI)).bare(),
     function("POWER", "the first number to the power of the second", "DD", double, OfArguments, |a| {
         binary(a, f64::powf)
     })
     .total(),
-    function("RADIANS", "degrees in radians", "D", double, OfArguments, |a| {
+    function("RADIANS", "degrees converted to radians", "D", double, OfArguments, |a| {
         unary(a, |x| x * (std::f64::consts::PI / 180.0))
     }),
     function(
         "RAND",
-        "a random number from 0 to 1; always the same ones after the same seed",
+        "a random number from 0 to 1; a seed makes the sequence repeatable",
         "[I",
         double,
         OfArguments,
@@ -126,20 +123,21 @@ pub(crate) const TABLE: &[Function] = &[
     .varies(ByRow),
     function(
         "RAND_INTEGER",
-        "a random integer from 0 to below the last argument, after a seed if there are two",
+        "a random integer from 0 up to, but excluding, the last argument; with two arguments, the \
+         first is a seed",
         "I[I",
         int,
         OfArguments,
         rand_integer,
     )
     .varies(ByRow),
-    inferred("ROUND", "the number rounded to so many digits after the point", "N[I", shortened, |a| {
+    inferred("ROUND", "the number rounded to the given number of decimal places", "N[I", shortened, |a| {
         shorten(a, true)
     })
     .total(),
     function(
         "SIGN",
-        "1, 0 or -1, as the number is positive, zero or negative",
+        "1, 0 or -1 for a positive number, zero or a negative number",
         "N",
         first,
         OfArguments,
@@ -151,9 +149,13 @@ pub(crate) const TABLE: &[Function] = &[
     function("SQRT", "the square root", "D", double, OfArguments, |a| unary(a, f64::sqrt)).total(),
     function("TAN", "the tangent", "D", double, OfArguments, |a| unary(a, f64::tan)),
     function("TANH", "the hyperbolic tangent", "D", double, OfArguments, |a| unary(a, f64::tanh)),
-    inferred("TRUNCATE", "the number cut to so many digits after the point", "N[I", shortened, |a| {
-        shorten(a, false)
-    })
+    inferred(
+        "TRUNCATE",
+        "the number truncated to the given number of decimal places",
+        "N[I",
+        shortened,
+        |a| shorten(a, false),
+    )
     .total(),
     function("UUID", "a random UUID", "", |_| TypeKind::Char(36), Never, uuid).varies(ByRow),
 ];
@@ -506,9 +508,7 @@ fn rand_integer(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     let bound = a.prim::<Int32Type>(a.len() - 1);
     let one = |random: &mut JavaRandom, row| match bound.get(row) {
         None => Ok(None),
-        Some(bound) if bound <= 0 => {
-            Err(EvalError(format!("the bound {bound} must be positive; give one of at least 1")))
-        }
+        Some(bound) if bound <= 0 => Err(EvalError(format!("the bound {bound} must be positive"))),
         Some(bound) => Ok(Some(random.below(bound))),
     };
     Ok(Arc::new(Int32Array::from(draw(a, seed, one)?)))

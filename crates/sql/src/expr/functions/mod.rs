@@ -1,5 +1,7 @@
-//! The built-in functions, a table for each kind. To add one, write its row ([`signature::Function`]) and its kernel. Invariant: a kernel gets arguments of exactly the types that
-//! [`call`](super::call) coerced them to.
+//! The built-in scalar functions, in one table per category. To add a function, write its table entry
+//! ([`signature::Function`]) and its kernel.
+//!
+//! Invariant: a kernel receives arguments of exactly the types that [`call`](super::call) coerced them to.
 
 mod address;
 pub(crate) mod bitmap;
@@ -35,7 +37,7 @@ use super::operators;
 /// Evaluates one call on one batch.
 pub(crate) type Kernel = fn(&Args<'_>) -> Result<ArrayRef, EvalError>;
 
-/// The tables: a built-in function is a row of one of them, and nothing else says that it exists.
+/// All function tables. An entry in one of them is the only registration that a built-in function needs.
 const TABLES: [&[Function]; 15] = [
     address::TABLE,
     bitmap::TABLE,

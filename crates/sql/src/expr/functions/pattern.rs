@@ -1,6 +1,6 @@
-//! Compiled regular expressions, each compiled once a thread.
+//! A per-thread cache of compiled regular expressions.
 //!
-//! Invariant: a pattern means what it means to `java.util.regex`: `\d`, `\w` and `\s` are of ASCII only.
+//! Invariant: patterns have the semantics of `java.util.regex`: `\d`, `\w` and `\s` match ASCII only.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -10,16 +10,17 @@ use regex::{Regex, RegexBuilder};
 use crate::expr::EvalError;
 use crate::expr::budget;
 
-/// How many compiled patterns a thread keeps; when patterns come from data, all are dropped then.
+/// Maximum number of compiled patterns per thread. When it is reached, as with patterns that come from data,
+/// the cache is cleared.
 const KEPT: usize = 256;
-/// How many bytes a compiled pattern may take.
+/// Maximum size of a compiled pattern, in bytes.
 const SIZE_LIMIT: usize = 8 << 20;
 
 thread_local! {
     static COMPILED: RefCell<HashMap<String, Option<Regex>>> = RefCell::new(HashMap::new());
 }
 
-/// The patterns of one call on one batch.
+/// Caches the most recently used pattern for one call on one batch.
 #[derive(Default)]
 pub(crate) struct Patterns {
     last: String,
@@ -59,7 +60,8 @@ fn cached(pattern: &str) -> Result<Option<Regex>, EvalError> {
                 let text = error.to_string();
                 if text.contains("look-around") || text.contains("backreference") {
                     return Err(EvalError(format!(
-                        "the pattern '{pattern}' uses look-around or a back reference, which is not supported here"
+                        "the pattern '{pattern}' uses look-around or a backreference, which is not \
+                         supported"
                     )));
                 }
                 None

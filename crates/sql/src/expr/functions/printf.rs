@@ -1,6 +1,6 @@
-//! `PRINTF(format, value, …)`, as `java.util.Formatter` writes.
+//! Implements `PRINTF(format, value, …)` with the semantics of `java.util.Formatter`.
 //!
-//! Invariant: a format that its arguments do not fit gives NULL, and no part of the text.
+//! Invariant: if the arguments do not match the format, the result is NULL, never a partial string.
 
 use arrow::array::{ArrayRef, AsArray};
 use arrow::datatypes::{Date32Type, Float32Type, Float64Type, Int8Type, Int16Type, Int32Type, Int64Type};
@@ -13,12 +13,12 @@ use crate::expr::cast_text::{double_text, float_text, value_text};
 use crate::expr::eval::Args;
 use crate::expr::{EvalError, budget};
 
-/// How wide a piece may be made.
+/// Maximum width of a format specifier.
 const MAX_WIDTH: usize = 1 << 20;
 
 pub(crate) const TABLE: &[Function] = &[function(
     "PRINTF",
-    "the text with its %s, %d, … replaced by the values",
+    "the format string with %s, %d, … replaced by the values",
     "S[A*",
     string,
     Always,
@@ -75,7 +75,7 @@ impl Value {
     }
 }
 
-/// `%[flags][width][.precision]conversion`.
+/// A format specifier: `%[flags][width][.precision]conversion`.
 #[derive(Default)]
 struct Piece {
     flags: String,

@@ -1,6 +1,6 @@
-//! Functions on regular expressions, and LIKE and SIMILAR TO.
+//! Regular expression functions, LIKE and SIMILAR TO.
 //!
-//! Invariant: a malformed pattern matches nothing and extracts NULL; it never fails a job.
+//! Invariant: a malformed regular expression matches nothing and extracts NULL; it never fails a job.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::expr::{ColumnarValue, EvalError, ScalarExpr, budget, like};
 pub(crate) const TABLE: &[Function] = &[
     function(
         "REGEXP",
-        "whether the regular expression matches a part of the text",
+        "whether the regular expression matches a substring",
         "SS",
         boolean,
         OfArguments,
@@ -31,7 +31,7 @@ pub(crate) const TABLE: &[Function] = &[
             })
         },
     ),
-    function("REGEXP_COUNT", "how often the regular expression matches", "SS", int, Always, |a| {
+    function("REGEXP_COUNT", "the number of matches of the regular expression", "SS", int, Always, |a| {
         ints(a, |regex, text| interruptible(regex.find_iter(text), text).count() as i32)
     }),
     function(
@@ -64,7 +64,7 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     function(
         "REGEXP_REPLACE",
-        "the text with the third in place of each match",
+        "the string with each match replaced by the third argument",
         "SSS",
         string,
         OfArguments,
@@ -73,7 +73,7 @@ pub(crate) const TABLE: &[Function] = &[
     function("REGEXP_SUBSTR", "the regular expression's first match", "SS", string, Always, extract),
     function(
         "SIMILAR TO",
-        "whether the text matches an SQL pattern",
+        "whether the string matches the SQL regular expression",
         "SS[S",
         boolean,
         OfArguments,
@@ -82,7 +82,7 @@ pub(crate) const TABLE: &[Function] = &[
     .form("text [NOT] SIMILAR TO pattern [ESCAPE character]"),
     function(
         "STR_TO_MAP",
-        "a map of the text's pairs, between separators of pairs and of keys and values",
+        "a map of the string's key-value pairs, split by a pair delimiter and a key-value delimiter",
         "S[SS",
         str_to_map_type,
         Always,
@@ -200,7 +200,7 @@ fn escape(a: &Args<'_>) -> Result<Option<char>, EvalError> {
     let mut chars = text.chars();
     match (chars.next(), chars.next()) {
         (Some(c), None) => Ok(Some(c)),
-        _ => Err(EvalError(format!("the escape has to be one character, but is '{text}'"))),
+        _ => Err(EvalError(format!("the escape must be a single character, but is '{text}'"))),
     }
 }
 
@@ -267,7 +267,8 @@ fn parts(pattern: &str, escape: Option<char>) -> Result<Vec<Part>, EvalError> {
                 Some(next) if matches!(next, '_' | '%') || Some(next) == escape => Part::One(next),
                 _ => {
                     return Err(EvalError(format!(
-                        "in the pattern '{pattern}' the escape character has to be followed by %, _ or itself"
+                        "in the pattern '{pattern}' the escape character must be followed by %, _ or \
+                         itself"
                     )));
                 }
             },
@@ -331,7 +332,9 @@ fn str_to_map(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             continue;
         };
         let (Some(by), Some(key_by)) = (entries.get(by)?, keys.get(key_by)?) else {
-            return Err(EvalError(format!("a delimiter of '{by}' and '{key_by}' is no regular expression")));
+            return Err(EvalError(format!(
+                "the delimiter '{by}' or '{key_by}' is not a valid regular expression"
+            )));
         };
         let mut found: Vec<(&str, Option<&str>)> = Vec::new();
         if !text.is_empty() {

@@ -1,6 +1,6 @@
-//! A built-in function as one row of a table: what it takes, what it gives, what evaluates it, and what people read of it.
+//! The table entry of a built-in function: its argument types, result type, kernel and description.
 //!
-//! Invariant: an argument is coerced to the type its letter stands for before anything else sees it.
+//! Invariant: each argument is first coerced to the type that its letter in the signature denotes.
 
 use streamkeeper_types::schema::{DataType, MAX_LENGTH, TypeKind};
 
@@ -22,10 +22,11 @@ pub(crate) enum Nulls {
     Never,
 }
 
-/// The arguments as the kernel takes them, and the result's type; `None` when the types are wrong.
+/// The coerced arguments and the result type of a call; `None` if the argument types are invalid.
 pub(crate) type Typed = Option<(Vec<ScalarExpr>, DataType)>;
 
-/// How a call gets its type.
+/// How a call is resolved: by a fixed result type, by type inference, or by rewriting it to another
+/// expression.
 #[derive(Clone, Copy)]
 enum Meaning {
     /// A type that follows from the coerced arguments.
@@ -36,7 +37,7 @@ enum Meaning {
     Means(fn(Vec<ScalarExpr>) -> Result<ScalarExpr, FunctionError>),
 }
 
-/// When a function gives another result for the same arguments.
+/// When a function can return different results for the same arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Varies {
     /// It does not.

@@ -1,4 +1,6 @@
-//! Functions on strings. Invariant: positions and lengths count code points, and the first is 1.
+//! String functions.
+//!
+//! Invariant: positions and lengths count code points, and positions are 1-based.
 
 mod parts;
 
@@ -14,36 +16,38 @@ use super::signature::{Function, boolean, first, function, int, string, strings,
 use crate::expr::eval::Args;
 use crate::expr::{EvalError, ScalarExpr, budget, call};
 
-/// The longest string that REPEAT, LPAD and RPAD make, in bytes.
+/// Maximum length of a result of REPEAT, LPAD and RPAD, in bytes.
 const LONGEST: usize = 16 << 20;
 
 pub(crate) const TABLE: &[Function] = &[
-    function("ASCII", "the number of the first byte", "S", int, OfArguments, |a| {
+    function("ASCII", "the numeric value of the first byte", "S", int, OfArguments, |a| {
         let byte = |s: &str| s.as_bytes().first().map_or(0, |b| i32::from(b.cast_signed()));
         Ok(ints(a, |s| byte(s)))
     })
     .total(),
     function(
         "BTRIM",
-        "the text without these characters, or blanks, at both ends",
+        "the string with the given characters (default: spaces) removed from both ends",
         "S[S",
         string,
         OfArguments,
         |a| trim_with(a, true, true),
     )
     .total(),
-    function("CHAR_LENGTH", "how many characters the text has", "S", int, OfArguments, |a| {
+    function("CHAR_LENGTH", "the number of characters in the string", "S", int, OfArguments, |a| {
         let text = a.str(0);
         Ok(Arc::new(
             (0..a.rows).map(|i| text.get(i).map(|s| s.chars().count() as i32)).collect::<Int32Array>(),
         ))
     })
     .total(),
-    written("CHARACTER_LENGTH", "how many characters the text has", "S", |args| call("CHAR_LENGTH", args)),
-    function("CHR", "the character of this number, from 0 to 255", "L", string, Always, chr).total(),
+    written("CHARACTER_LENGTH", "the number of characters in the string", "S", |args| {
+        call("CHAR_LENGTH", args)
+    }),
+    function("CHR", "the character with the given code, from 0 to 255", "L", string, Always, chr).total(),
     function(
         "CONCAT",
-        "the texts one behind the other; NULL if one is NULL",
+        "the concatenation of the strings; NULL if any is NULL",
         "S*",
         string,
         OfArguments,
@@ -52,14 +56,14 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "CONCAT_WS",
-        "the texts that are not NULL, with the first one between them",
+        "the non-NULL strings joined with the first argument as the separator",
         "SS*",
         string,
         OfArguments,
         concat_ws,
     )
     .total(),
-    function("CURRENT_DATABASE", "where unqualified tables are", "", string, Never, |a| {
+    function("CURRENT_DATABASE", "the name of the current database", "", string, Never, |a| {
         Ok(Arc::new(StringArray::from(vec![a.ctx.database.as_str(); a.rows])))
     }),
     function("ENDSWITH", "whether the first value ends with the second", "EE", boolean, OfArguments, |a| {
@@ -68,7 +72,7 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "INITCAP",
-        "the text with the first letter of each word in upper case, the others in lower case",
+        "the string with the first letter of each word in upper case, and the rest in lower case",
         "S",
         first,
         OfArguments,
@@ -77,20 +81,28 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "INSTR",
-        "the position of the second text in the first: from a position on, and which one",
+        "the position of the second string in the first, with an optional start position and \
+         occurrence number",
         "SS[II",
         int,
         OfArguments,
         instr,
     ),
-    function("IS_ALPHA", "whether the text has letters only", "S", boolean, Never, |a| {
+    function("IS_ALPHA", "whether the string contains only letters", "S", boolean, Never, |a| {
         test(a, |s| s.chars().all(char::is_alphabetic))
     }),
-    function("IS_DECIMAL", "whether the value is, or says, a number", "A", boolean, Never, is_decimal),
-    function("IS_DIGIT", "whether the text has digits only", "S", boolean, Never, |a| {
+    function(
+        "IS_DECIMAL",
+        "whether the value is a number, or can be parsed as one",
+        "A",
+        boolean,
+        Never,
+        is_decimal,
+    ),
+    function("IS_DIGIT", "whether the string contains only digits", "S", boolean, Never, |a| {
         test(a, |s| s.chars().all(char::is_numeric))
     }),
-    function("LEFT", "so many characters from the left", "SI", varying, Always, |a| {
+    function("LEFT", "the leftmost n characters", "SI", varying, Always, |a| {
         let (text, count) = (a.str(0), a.prim::<Int32Type>(1));
         texts(a, |i, out| {
             out.push_str(prefix(text.get(i)?, count.get(i)?));
@@ -100,18 +112,18 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "LOCATE",
-        "the position of the first text in the second, from a position on",
+        "the position of the first string in the second, with an optional start position",
         "SS[I",
         int,
         OfArguments,
         locate,
     )
     .total(),
-    function("LOWER", "the text in lower case", "S", first, OfArguments, |a| changed(a, str::to_lowercase))
+    function("LOWER", "the string in lower case", "S", first, OfArguments, |a| changed(a, str::to_lowercase))
         .total(),
     function(
         "LPAD",
-        "the text, filled up on the left or cut to this length",
+        "the string left-padded or truncated to the given length",
         "SIS",
         string,
         OfArguments,
@@ -119,25 +131,32 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     function(
         "LTRIM",
-        "the text without these characters, or blanks, at its start",
+        "the string with the given leading characters (default: spaces) removed",
         "S[S",
         varying,
         OfArguments,
         |a| trim_with(a, true, false),
     )
     .total(),
-    function("OVERLAY", "the text with a part of it replaced", "SSI[I", overlay_type, OfArguments, overlay)
+    function("OVERLAY", "the string with a substring replaced", "SSI[I", overlay_type, OfArguments, overlay)
         .form("OVERLAY(text PLACING part FROM start [FOR length])"),
-    function("POSITION", "the position of the first text in the second", "SS", int, OfArguments, locate)
+    function("POSITION", "the position of the first string in the second", "SS", int, OfArguments, locate)
         .form("POSITION(part IN text)")
         .total(),
-    function("REPEAT", "the text so many times", "SI", string, OfArguments, repeat),
-    function("REPLACE", "the text with the third in place of each second", "SSS", string, OfArguments, |a| {
-        let (text, from, to) = (a.str(0), a.str(1), a.str(2));
-        texts(a, |i, out| replace(text.get(i)?, from.get(i)?, to.get(i)?, out))
-    })
+    function("REPEAT", "the string repeated n times", "SI", string, OfArguments, repeat),
+    function(
+        "REPLACE",
+        "the string with each occurrence of the second argument replaced by the third",
+        "SSS",
+        string,
+        OfArguments,
+        |a| {
+            let (text, from, to) = (a.str(0), a.str(1), a.str(2));
+            texts(a, |i, out| replace(text.get(i)?, from.get(i)?, to.get(i)?, out))
+        },
+    )
     .total(),
-    function("REVERSE", "the text from its end to its start", "S", string, Always, |a| {
+    function("REVERSE", "the string reversed", "S", string, Always, |a| {
         let text = a.str(0);
         texts(a, |i, out| {
             out.extend(text.get(i)?.chars().rev());
@@ -145,7 +164,7 @@ pub(crate) const TABLE: &[Function] = &[
         })
     })
     .total(),
-    function("RIGHT", "so many characters from the right", "SI", varying, Always, |a| {
+    function("RIGHT", "the rightmost n characters", "SI", varying, Always, |a| {
         let (text, count) = (a.str(0), a.prim::<Int32Type>(1));
         texts(a, |i, out| {
             let (text, count) = (text.get(i)?, usize::try_from(count.get(i)?).unwrap_or(0));
@@ -157,7 +176,7 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "RPAD",
-        "the text, filled up on the right or cut to this length",
+        "the string right-padded or truncated to the given length",
         "SIS",
         string,
         OfArguments,
@@ -165,18 +184,18 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     function(
         "RTRIM",
-        "the text without these characters, or blanks, at its end",
+        "the string with the given trailing characters (default: spaces) removed",
         "S[S",
         varying,
         OfArguments,
         |a| trim_with(a, false, true),
     )
     .total(),
-    function("SPLIT", "the parts between the second text, as an array", "SS", strings, OfArguments, split)
+    function("SPLIT", "the string split by the delimiter, as an array", "SS", strings, OfArguments, split)
         .total(),
     function(
         "SPLIT_INDEX",
-        "the part at a position, from 0, between separators",
+        "the part at the 0-based index after splitting by the delimiter",
         "SAI",
         string,
         Always,
@@ -194,7 +213,7 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "SUBSTR",
-        "the part of the text from a position on, of at most a length",
+        "the substring from a position, with an optional maximum length",
         "SI[I",
         varying,
         Always,
@@ -203,7 +222,7 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "SUBSTRING",
-        "the part of the text from a position on, of at most a length",
+        "the substring from a position, with an optional maximum length",
         "SI[I",
         varying,
         Always,
@@ -212,7 +231,8 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "TRANSLATE",
-        "the text with each character of the second replaced by that of the third",
+        "the string with each character of the second argument replaced by the corresponding \
+         character of the third",
         "SSS",
         string,
         OfFirst,
@@ -221,7 +241,7 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "TRIM",
-        "the text without these characters, or blanks, at its ends",
+        "the string with the given leading or trailing characters (default: spaces) removed",
         "SSS",
         |args| varying(&args[2..]),
         OfArguments,
@@ -229,7 +249,7 @@ pub(crate) const TABLE: &[Function] = &[
     )
     .form("TRIM([BOTH | LEADING | TRAILING] [characters FROM] text)")
     .total(),
-    function("UPPER", "the text in upper case", "S", first, OfArguments, |a| changed(a, str::to_uppercase))
+    function("UPPER", "the string in upper case", "S", first, OfArguments, |a| changed(a, str::to_uppercase))
         .total(),
 ];
 
@@ -401,7 +421,9 @@ fn pad(a: &Args<'_>, left: bool) -> Result<ArrayRef, EvalError> {
 
 fn bounded(too_long: Option<usize>, result: Result<ArrayRef, EvalError>) -> Result<ArrayRef, EvalError> {
     match too_long {
-        Some(length) => Err(EvalError(format!("a string of {length} is longer than the {LONGEST} allowed"))),
+        Some(length) => {
+            Err(EvalError(format!("the result length of {length} exceeds the maximum of {LONGEST}")))
+        }
         None => result,
     }
 }

@@ -1,6 +1,7 @@
-//! VARIANT: a value of any type, held as its JSON.
+//! Functions on VARIANT, a semi-structured value that is stored as canonical JSON.
 //!
-//! Invariant: equal values have equal texts. The fields of objects are in order, and a number has one form.
+//! Invariant: equal values have equal text. Object fields are sorted, and each number has a single
+//! representation.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::expr::eval::Args;
 pub(crate) const TABLE: &[Function] = &[
     function(
         "PARSE_JSON",
-        "the JSON as a VARIANT; with TRUE an object may have a key twice, and the last counts",
+        "the JSON string parsed as a VARIANT; with TRUE, duplicate keys are allowed and the last wins",
         "S[B",
         |_| TypeKind::Variant,
         OfFirst,
@@ -26,7 +27,7 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     function(
         "TRY_PARSE_JSON",
-        "the same, NULL where the text is no JSON",
+        "like PARSE_JSON, but NULL if the string is not valid JSON",
         "S[B",
         |_| TypeKind::Variant,
         Always,
@@ -34,7 +35,7 @@ pub(crate) const TABLE: &[Function] = &[
     ),
 ];
 
-/// How many digits a number keeps; one with more is a DOUBLE.
+/// Maximum number of digits of an exact number. A number with more becomes a DOUBLE.
 const DIGITS: usize = 38;
 
 fn parse(a: &Args<'_>, lenient: bool) -> Result<ArrayRef, EvalError> {
@@ -70,7 +71,7 @@ fn normal(json: Json, repeats: bool) -> Result<Json, String> {
             let mut known = std::collections::BTreeMap::new();
             for (name, value) in fields {
                 if known.contains_key(&name) && !repeats {
-                    return Err(format!("an object has the key '{name}' twice"));
+                    return Err(format!("duplicate key '{name}' in a JSON object"));
                 }
                 known.insert(name, normal(value, repeats)?);
             }

@@ -1,5 +1,5 @@
-//! The aggregates that give a BITMAP, or how many numbers it has: they count in how many rows each number is, so that rows can be taken
-//! back.
+//! Aggregate functions that return a BITMAP or its cardinality. They count the rows that contain each
+//! integer, so they support retraction.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::rows::{list, list_type, unlist};
 use super::{Accumulator, ENTRY};
 use crate::expr::functions::bitmap::{read, write};
 
-/// Which numbers the result has.
+/// The set operation that combines the bitmaps: OR, AND or XOR.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Holds {
     /// Those in any row.
@@ -51,7 +51,7 @@ impl Bitmaps {
             ArrowType::Int8 => Ok(i32::from(values.as_primitive::<Int8Type>().value(row))),
             ArrowType::Int16 => Ok(i32::from(values.as_primitive::<Int16Type>().value(row))),
             ArrowType::Int32 => Ok(values.as_primitive::<Int32Type>().value(row)),
-            other => Err(OperatorError::fatal(format!("a bitmap has no values of type {other}"))),
+            other => Err(OperatorError::fatal(format!("a bitmap cannot hold values of type {other}"))),
         };
         for (row, group) in groups.iter().enumerate().filter(|(row, _)| values.is_valid(*row)) {
             let group = &mut self.groups[*group as usize];

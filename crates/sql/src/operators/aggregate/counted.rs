@@ -1,6 +1,8 @@
-//! How often each value occurs in a group: MIN and MAX over rows that can be taken back, and COLLECT.
+//! Accumulators that count the occurrences of each value in a group: MIN and MAX with retraction, and
+//! COLLECT.
 //!
-//! Invariant: a [wide](super::wide) group has its result in memory. A value comes back from disk before it is counted.
+//! Invariant: the result of a [partially spilled](super::wide) group is always in memory. A spilled value is
+//! reloaded before its count changes.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -22,7 +24,7 @@ use super::wide::Format;
 use super::{Accumulator, BOXED, ENTRY, GrowthGuard, ResultSize, row_by_row};
 use crate::expr::equality::in_order;
 
-/// What is made of the counted values.
+/// The result to compute from the value counts.
 pub(super) enum Give {
     /// The smallest.
     Min,
@@ -32,10 +34,11 @@ pub(super) enum Give {
     All(ArrowType),
 }
 
-/// Finds a value of a group.
+/// Finds the minimum or maximum value of a group.
 type Extreme = fn(&Counted, u32) -> Option<&[u8]>;
 
-/// Values of each group with their counts; a count below zero waits for the insert that belongs to a retraction.
+/// The values of each group, with their counts. A negative count records a retraction that arrived before its
+/// insert.
 pub(super) struct Counted {
     codec: RowCodec,
     groups: Vec<BTreeMap<Box<[u8]>, i64>>,
@@ -48,7 +51,8 @@ pub(super) struct Counted {
     bounds: BTreeMap<u32, Box<[u8]>>,
 }
 
-/// Of the values of a wide group this part stays in memory or comes back together: those next to the extreme.
+/// The fraction (1/n) of a partially spilled group's values that stays in memory or is reloaded at once:
+/// those closest to the minimum or maximum.
 const NEAR_PART: usize = 8;
 
 fn heap_of(value: &[u8]) -> usize {
@@ -255,7 +259,7 @@ impl Accumulator for Counted {
             return self.codec.decode(groups.iter().map(|group| extreme(self, *group)));
         }
         let Give::All(ArrowType::Map(entries, sorted)) = &self.give else {
-            return Err(OperatorError::fatal("COLLECT must give a MULTISET"));
+            return Err(OperatorError::fatal("the result type of COLLECT must be a MULTISET"));
         };
         let ArrowType::Struct(fields) = entries.data_type() else {
             return Err(OperatorError::fatal("a MULTISET must hold entries"));
@@ -304,7 +308,7 @@ impl Accumulator for Counted {
         let counts = counts.as_primitive::<Int64Type>().values().clone();
         if counts.len() != owners.len() {
             return Err(OperatorError::fatal(
-                "a state of counted values has other numbers of values and counts",
+                "corrupt aggregate state: the numbers of values and counts differ",
             ));
         }
         let values = if values.is_empty() { new_empty_array(&self.codec.data_type) } else { values };

@@ -1,7 +1,8 @@
-//! DISTINCT: which values have come to which group, and how often.
+//! State for DISTINCT aggregates: the number of occurrences of each value in each group.
 //!
-//! Invariant: a value counts in its group from its first occurrence until the last one is taken back. Calls that share the values, with
-//! filters of their own, each have their own occurrences. A value of a [wide](super::wide) group comes back from disk before it is counted.
+//! Invariant: a value contributes to its group from its first occurrence until its last occurrence is
+//! retracted. Calls that share the values but have different filters have separate counts. A value of a
+//! [partially spilled](super::wide) group is reloaded before its count changes.
 
 use std::sync::Arc;
 
@@ -19,10 +20,10 @@ use super::take_all;
 use super::wide::Format;
 use crate::operators::keys::{GroupTable, hash_columns};
 
-/// Pairs that are taken over at a time when groups are numbered anew.
+/// Number of (group, value) pairs that are copied at a time when groups are renumbered.
 const PAIRS: usize = 1 << 16;
 
-/// The values of the groups, for one or more calls.
+/// The distinct values of all groups, shared by one or more calls.
 pub(super) struct Values {
     args: Vec<ArrowType>,
     /// Pairs of a group and the values of the arguments.
@@ -37,7 +38,7 @@ pub(super) struct Values {
     pub(super) wide: Wide,
 }
 
-/// The values of some groups, one group after the other.
+/// The distinct values of selected groups, stored group by group.
 pub(super) struct Held {
     /// Where those of each group end.
     pub(super) ends: Vec<usize>,
@@ -296,7 +297,7 @@ pub(super) fn read(
     state: &[ArrayRef],
 ) -> OperatorResult<(Vec<u32>, Vec<ArrayRef>, Int64Array)> {
     let Some((counts, args)) = state.split_last() else {
-        return Err(OperatorError::fatal("a state of distinct values has no columns"));
+        return Err(OperatorError::fatal("corrupt DISTINCT state: it has no columns"));
     };
     let (counts, owners) = unlist(counts, groups)?;
     let args = args.iter().map(|arg| Ok(unlist(arg, groups)?.0)).collect::<OperatorResult<Vec<_>>>()?;

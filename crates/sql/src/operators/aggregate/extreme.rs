@@ -1,4 +1,4 @@
-//! MIN and MAX over rows that are never taken back: the best value so far of each group.
+//! MIN and MAX for insert-only input, which store only the current result of each group.
 
 use std::sync::Arc;
 
@@ -94,7 +94,7 @@ impl<T: ArrowPrimitiveType> Accumulator for Extreme<T> {
     }
 
     fn retract(&mut self, _groups: &[u32], _args: &[ArrayRef]) -> OperatorResult<()> {
-        Err(OperatorError::fatal("MIN and MAX were planned for inserts only, but a row was retracted"))
+        Err(OperatorError::fatal("MIN and MAX were planned for insert-only input, but a row was retracted"))
     }
 
     fn reset(&mut self, group: u32) {
@@ -152,7 +152,7 @@ impl<T: ArrowPrimitiveType> Accumulator for Extreme<T> {
     }
 }
 
-/// The same for text and booleans, in an encoding that sorts as the values do.
+/// MIN and MAX for strings and booleans, using an order-preserving encoding.
 struct ExtremeRows {
     codec: RowCodec,
     /// Shared with the results after each row.
@@ -192,7 +192,7 @@ impl Accumulator for ExtremeRows {
     }
 
     fn retract(&mut self, _groups: &[u32], _args: &[ArrayRef]) -> OperatorResult<()> {
-        Err(OperatorError::fatal("MIN and MAX were planned for inserts only, but a row was retracted"))
+        Err(OperatorError::fatal("MIN and MAX were planned for insert-only input, but a row was retracted"))
     }
 
     fn reset(&mut self, group: u32) {

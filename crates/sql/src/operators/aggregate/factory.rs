@@ -7,7 +7,7 @@ use streamkeeper_types::schema::DataType;
 use super::{Accumulator, bitmap, counted as by_count, extreme, lag, ordered, percentile, sum, variance};
 use crate::plan::spec::{AggregateCall, AggregateFunction as F};
 
-/// What an accumulator is made for.
+/// The parameters for creating an accumulator.
 struct New {
     function: F,
     arguments: Vec<ArrowType>,
@@ -80,7 +80,10 @@ fn numbered(_: &New) -> OperatorResult<Box<dyn Accumulator>> {
 }
 
 fn whole_partition(new: &New) -> OperatorResult<Box<dyn Accumulator>> {
-    Err(OperatorError::fatal(format!("{} is known only when all rows are", new.function.sql_name())))
+    Err(OperatorError::fatal(format!(
+        "{} can only be computed over a complete partition",
+        new.function.sql_name()
+    )))
 }
 
 fn by_counts(new: &New, give: by_count::Give) -> OperatorResult<Box<dyn Accumulator>> {

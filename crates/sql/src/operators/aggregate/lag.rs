@@ -1,4 +1,4 @@
-//! LAG: the value of an earlier row of the group, NULLs included.
+//! The accumulator for LAG, which returns the value of an earlier row of the group, including NULLs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::rows::{RowCodec, list, list_type, unlist};
 use super::{Accumulator, BOXED};
 
-/// The last values of each group, the oldest first: one more than LAG looks back.
+/// The last `offset + 1` values of each group, oldest first.
 pub(super) struct Lag {
     codec: RowCodec,
     groups: Vec<Group>,
@@ -55,8 +55,9 @@ impl Lag {
             return Ok(());
         };
         let Some(offset) = offsets.iter().flatten().next() else { return Ok(()) };
-        self.offset = usize::try_from(offset)
-            .map_err(|_| OperatorError::fatal(format!("LAG looks back by {offset} rows; give 0 or more")))?;
+        self.offset = usize::try_from(offset).map_err(|_| {
+            OperatorError::fatal(format!("the offset of LAG must be 0 or more, but is {offset}"))
+        })?;
         Ok(())
     }
 }
@@ -88,7 +89,7 @@ impl Accumulator for Lag {
 
     /// The rows that leave a frame are the oldest, and no more than those are kept anyway.
     fn retract(&mut self, _groups: &[u32], _args: &[ArrayRef]) -> OperatorResult<()> {
-        Err(OperatorError::fatal("LAG was planned for rows that stay, but one was taken back"))
+        Err(OperatorError::fatal("LAG was planned for insert-only input, but a row was retracted"))
     }
 
     fn reset(&mut self, group: u32) {

@@ -1,7 +1,8 @@
-//! How the state of an aggregation is laid out: keys, then the columns of each accumulator.
+//! The checkpoint layout of aggregation state: the key columns, followed by the columns of each accumulator.
 //!
-//! Invariant: the description that is written with the state names the functions by what they are computed from, so that an aggregation
-//! which has gained or lost functions takes the state of those that it still has, and no function that of another.
+//! Invariant: the description stored with the state identifies each function by its inputs. After functions
+//! are added or removed, an aggregation restores the state of those that remain, and no function receives
+//! another's state.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,10 +16,11 @@ use streamkeeper_dataflow::state::{RestoredState, StateKind};
 use super::{Aggregates, fingerprint};
 use crate::plan::spec::AggregateCall;
 
-/// Begins the list of what the functions are computed from. Missing in older checkpoints, which only an unchanged operator reads.
+/// Starts the list of the functions' inputs in the description. Older checkpoints lack it, and only an
+/// unchanged operator can restore them.
 const FROM: &str = "; from ";
 
-/// Rows of a checkpoint, which are read when they are asked for.
+/// A lazy iterator over the rows of a checkpoint.
 pub(crate) type Batches<'a> = Box<dyn Iterator<Item = OperatorResult<RecordBatch>> + 'a>;
 
 #[derive(Clone)]

@@ -1,14 +1,20 @@
-//! Aggregate functions on columns: one accumulator per call holds the state of all groups, and takes whole batches.
+//! Vectorized aggregate functions. Each call has one accumulator, which holds the state of all groups and
+//! processes whole batches.
 //!
-//! - [`factory`]: creates the accumulator of a function; names and result types are in [`crate::expr::aggregate`]
-//! - [`sum`], [`extreme`], [`ordered`], [`counted`], [`variance`], [`percentile`], [`bitmap`]: what computes them; [`of_user`]: those of users
-//! - [`distinct`]: the values that DISTINCT has seen, before any of them; [`owned`]: those of a group; [`wide`]: those on disk
-//! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows that a call takes
-//! - [`result_size`]: how large their results are
-//! - [`layout`]: their state in a checkpoint, also of one that had other calls
+//! - [`factory`]: creates the accumulator of a function; names and result types are in
+//!   [`crate::expr::aggregate`]
+//! - [`sum`], [`extreme`], [`ordered`], [`counted`], [`variance`], [`percentile`], [`bitmap`]: the
+//!   accumulators; [`of_user`]: aggregate UDFs
+//! - [`distinct`]: deduplicates the input of DISTINCT calls; [`owned`]: lists the values of each group;
+//!   [`wide`]: spills the values of large groups
+//! - [`Aggregates`]: all calls of one operator, with their arguments and filters; [`selection`]: the rows
+//!   that pass a call's FILTER
+//! - [`result_size`]: estimates the size of results
+//! - [`layout`]: the checkpoint layout, and restoring after the calls have changed
 //!
-//! Invariant: the state of a group is rows of Arrow columns ([`Accumulator::state`]), and merging those into an empty
-//! accumulator gives back the group. Checkpoints, two-phase aggregation and the merging of slices all rest on it.
+//! Invariant: the state of a group is a set of Arrow rows ([`Accumulator::state`]), and merging them into an
+//! empty accumulator reproduces the group. Checkpoints, two-phase aggregation and the merging of window
+//! slices all depend on this.
 
 mod bitmap;
 mod counted;
@@ -47,7 +53,8 @@ use self::selection::{Selection, different};
 use crate::batch_size::array_bytes;
 use crate::plan::spec::{AggregateCall, AggregateFunction};
 
-/// What a value takes on the heap beside its bytes, and an entry of a tree: about what the allocator and half-full nodes add.
+/// Approximate heap overhead of a boxed value. The next constant is that of a tree entry, given half-full
+/// nodes.
 const BOXED: usize = 16;
 const ENTRY: usize = 48;
 
@@ -169,7 +176,7 @@ struct Call {
     counts: bool,
 }
 
-/// The values of one or more calls.
+/// The distinct values that one or more calls share.
 struct Distinct {
     values: Values,
     args: Vec<usize>,
@@ -434,8 +441,8 @@ impl Aggregates {
         let mut at = 0;
         for call in &mut self.calls {
             let columns = state.get(at..at + call.state_columns);
-            let columns =
-                columns.ok_or_else(|| OperatorError::fatal("a row of state has too few columns"))?;
+            let columns = columns
+                .ok_or_else(|| OperatorError::fatal("corrupt aggregate state: a row has too few columns"))?;
             at += call.state_columns;
             match call.distinct {
                 None => call.accumulator.merge(groups, columns)?,

@@ -1,4 +1,5 @@
-//! A user's aggregate function with accumulators of its own, which are kept here as bytes, and travel to it with the rows of their groups.
+//! Runs a user-defined aggregate function that has its own accumulators. They are stored here in serialized
+//! form, and sent to the function together with the rows of their groups.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ impl OfUser {
     }
 
     fn ask<T>(&self, ask: impl FnOnce(&dyn Accumulate) -> Result<T, EvalError>) -> OperatorResult<T> {
-        let none = || Err(EvalError("it has no accumulators".into()));
+        let none = || Err(EvalError("the function has no accumulators".into()));
         let answer = self.function.evaluation.accumulation().map_or_else(none, ask);
         answer.map_err(|error| OperatorError::fatal(format!("{}: {error}", self.function.name)))
     }
@@ -118,7 +119,7 @@ impl Accumulator for OfUser {
     fn merge(&mut self, groups: &[u32], state: &[ArrayRef]) -> OperatorResult<()> {
         let wrong = |what| OperatorError::fatal(format!("the accumulators of {} {what}", self.function.name));
         let state = state.first().and_then(|state| state.as_binary_opt::<i32>());
-        let state = state.ok_or_else(|| wrong("are damaged"))?;
+        let state = state.ok_or_else(|| wrong("are corrupt"))?;
         let is_taken =
             |(row, group): (usize, &u32)| state.is_valid(row) && self.accumulators[*group as usize].is_some();
         if groups.iter().enumerate().any(is_taken) {

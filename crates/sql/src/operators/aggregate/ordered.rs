@@ -1,5 +1,5 @@
-//! Aggregates that depend on the order of arrival: FIRST_VALUE, LAST_VALUE, LISTAGG, ARRAY_AGG, JSON_ARRAYAGG and JSON_OBJECTAGG,
-//! SINGLE_VALUE. NULLs are ignored, except that a NULL of SINGLE_VALUE and ARRAY_AGG is a value.
+//! Aggregates that depend on arrival order: FIRST_VALUE, LAST_VALUE, LISTAGG, ARRAY_AGG, JSON_ARRAYAGG,
+//! JSON_OBJECTAGG and SINGLE_VALUE. NULLs are ignored, except by SINGLE_VALUE and ARRAY_AGG.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ use super::rows::{RowCodec, list, list_or_null, list_type, unlist};
 use super::{Accumulator, BOXED, RESULTS, ResultSize};
 use crate::batch_size;
 
-/// What is made of the values in their order.
+/// The result to compute from the ordered values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pick {
     /// The first.
@@ -33,7 +33,7 @@ pub(super) enum Pick {
     JsonObject,
 }
 
-/// FIRST_VALUE and LAST_VALUE over rows that are never taken back: one value a group.
+/// FIRST_VALUE and LAST_VALUE for insert-only input, which store one value per group.
 pub(super) struct Kept {
     codec: RowCodec,
     values: Vec<Option<Box<[u8]>>>,
@@ -74,7 +74,7 @@ impl Accumulator for Kept {
 
     fn retract(&mut self, _groups: &[u32], _args: &[ArrayRef]) -> OperatorResult<()> {
         Err(OperatorError::fatal(
-            "FIRST_VALUE and LAST_VALUE were planned for inserts only, but a row was retracted",
+            "FIRST_VALUE and LAST_VALUE were planned for insert-only input, but a row was retracted",
         ))
     }
 
@@ -119,7 +119,7 @@ impl Accumulator for Kept {
     }
 }
 
-/// All values of a group in the order of arrival. Taking back removes the earliest equal one.
+/// All values of each group, in arrival order. A retraction removes the earliest equal value.
 pub(super) struct Ordered {
     codec: RowCodec,
     groups: Vec<VecDeque<Box<[u8]>>>,
@@ -175,9 +175,7 @@ impl Accumulator for Ordered {
                 held.push_back(rows.row(row).data().into());
                 self.heap += heap_of(rows.row(row).data()) + BOXED;
                 if self.pick == Pick::Only && held.len() > 1 {
-                    return Err(OperatorError::fatal(
-                        "a subquery that stands for a single value gave more than one row",
-                    ));
+                    return Err(OperatorError::fatal("a scalar subquery returned more than one row"));
                 }
             }
         }
@@ -290,7 +288,7 @@ fn in_order_of_keys(entries: &mut [&str]) -> OperatorResult<()> {
     keys.sort_by(|a, b| a.0.encode_utf16().cmp(b.0.encode_utf16()));
     if let Some(twice) = keys.windows(2).find(|pair| pair[0].0 == pair[1].0) {
         return Err(OperatorError::fatal(format!(
-            "JSON_OBJECTAGG was given the key '{}' twice; the keys of a group must differ",
+            "duplicate key '{}' in JSON_OBJECTAGG; keys must be unique within a group",
             twice[0].0
         )));
     }

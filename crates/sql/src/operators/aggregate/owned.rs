@@ -1,13 +1,13 @@
-//! Which entries belong to a group, in the order in which they came.
+//! Linked lists that track the entries of each group, in insertion order.
 //!
-//! Invariant: an entry belongs to at most one group; adding one, and removing one, takes the same time however many there are.
+//! Invariant: an entry belongs to at most one group. Insertion and removal take constant time.
 
 use streamkeeper_dataflow::spill::memory::vector_bytes;
 
-/// No entry, and no group.
+/// Sentinel for no entry, or no group.
 const NONE: u32 = u32::MAX;
 
-/// Entries by their group, as a list through all of them.
+/// One doubly linked list of entries per group.
 #[derive(Default)]
 pub(super) struct Owned {
     /// By group: its first and its last entry.

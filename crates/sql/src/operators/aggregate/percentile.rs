@@ -1,4 +1,4 @@
-//! PERCENTILE: values with how often each occurs, in order.
+//! The accumulator for PERCENTILE, which stores sorted values with their counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use super::rows::{list, list_or_null, list_type, unlist};
 use super::{Accumulator, ENTRY};
 
-/// The values of each group, which keep the order of their numbers as integers; a count below zero waits for its insert.
+/// The values of each group, encoded as order-preserving integers. A negative count records a retraction that
+/// arrived before its insert.
 pub(super) struct Percentile {
     groups: Vec<BTreeMap<i64, i64>>,
     /// How many values all groups have.
@@ -41,7 +42,7 @@ impl Percentile {
         let first: Vec<f64> = first.as_primitive::<Float64Type>().iter().flatten().collect();
         if let Some(wrong) = first.iter().find(|share| !(0.0..=1.0).contains(*share)) {
             return Err(OperatorError::fatal(format!(
-                "the share {wrong} of PERCENTILE is not between 0 and 1"
+                "the percentage {wrong} of PERCENTILE is not between 0 and 1"
             )));
         }
         self.shares = first;

@@ -1,4 +1,4 @@
-//! Single values of any type as bytes that compare as the values do.
+//! Encodes single values of any type as order-preserving bytes.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
-//! Which rows of a batch the calls take, and which of their results stand before and after each row.
+//! Selects the rows of a batch that pass an aggregate's FILTER, and locates the result before and after each
+//! row.
 //!
-//! Calls with the same FILTER, or none, share both.
+//! Calls with the same FILTER, or with none, share both.
 
 use std::borrow::Cow;
 
@@ -50,7 +51,8 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Where the results before and after each row of a batch are: first come those of its groups as they were, then one for each selected row.
+/// Indices of the result before and after each row of a batch. The results start with the previous value of
+/// each group, followed by one per selected row.
 pub(crate) struct Places {
     /// `before[i]`: the result of row `i`'s group before that row.
     pub(crate) before: Vec<u32>,

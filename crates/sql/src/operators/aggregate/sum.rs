@@ -1,7 +1,7 @@
-//! COUNT, SUM, $SUM0 and AVG.
+//! Accumulators for COUNT, SUM, $SUM0 and AVG.
 //!
-//! Invariant: values of a group are added one after the other in the order of arrival, so that sums of doubles agree
-//! with Flink's bit for bit where the order of the input does.
+//! Invariant: the values of a group are added sequentially in arrival order, so DOUBLE sums match Flink's bit
+//! for bit if the input order is the same.
 
 use std::sync::Arc;
 
@@ -313,7 +313,7 @@ pub(super) fn avg(argument: &ArrowType, result: ArrowType) -> OperatorResult<Box
         }),
         ArrowType::Decimal128(_, scale) => {
             let ArrowType::Decimal128(_, result_scale) = result else {
-                return Err(OperatorError::fatal("AVG of decimals must give a DECIMAL"));
+                return Err(OperatorError::fatal("the result type of AVG over decimals must be DECIMAL"));
             };
             let shift = u8::try_from(result_scale - scale).unwrap_or(0);
             Box::new(Avg::<Decimal128Type> {

@@ -1,4 +1,5 @@
-//! STDDEV and VAR: count, mean and squared distance from it, updated a value at a time and merged pairwise.
+//! Accumulators for STDDEV and VAR. They track the count, the mean and the sum of squared deviations, which
+//! are updated per value and merged pairwise.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
-//! The values of groups that have very many, on disk: of COUNT(DISTINCT), and of MIN and MAX over rows that can be taken back.
+//! Spills the values of very large ("wide") groups, for COUNT(DISTINCT) and for MIN and MAX with retraction.
 //!
-//! An entry is how often a value occurs, for each call that counts it (`i64`, little endian), and the value in Arrow's row format.
+//! An entry holds the value's count for each call (`i64`, little endian), followed by the value in Arrow's
+//! row format.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use streamkeeper_dataflow::store::Parts;
 use super::distinct::Held;
 use super::{Aggregates, Layout};
 
-/// How entries are written.
+/// The encoding of spilled entries.
 #[derive(Clone)]
 pub(crate) struct Format {
     pub(super) converter: Arc<RowConverter>,

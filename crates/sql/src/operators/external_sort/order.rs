@@ -1,4 +1,4 @@
-//! Sorting batches in memory.
+//! Sorts batches in memory.
 
 use arrow::array::RecordBatch;
 use arrow::compute::{SortOptions, interleave_record_batch};

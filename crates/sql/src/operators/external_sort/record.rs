@@ -41,7 +41,7 @@ impl<'a> Record<'a> {
 
 /// The event times of rows that are sorted by `column`, in milliseconds.
 pub(crate) fn event_times(batch: &RecordBatch, column: usize) -> OperatorResult<Vec<Timestamp>> {
-    millis(batch.column(column), "The event time of a row that is sorted by it")
+    millis(batch.column(column), "The event time used as the sort key")
 }
 
 /// Converts between batches and records.

@@ -1,9 +1,9 @@
 //! Sorted runs, and their k-way merge.
 //!
-//! A run is a sequence of pages of records. On disk each page is one row of a [`Spilled`], with the page number
-//! as its place, so runs share the files, checksums and error handling of all other spilled state.
+//! A run is a sequence of pages of records. On disk each page is one row of a [`Spilled`], keyed by its page
+//! number, so runs share the files, checksums and error handling of all other spilled state.
 //!
-//! Invariant: of records with equal keys, the merge yields those of the earlier run first.
+//! Invariant: among records with equal keys, the merge yields those of the earlier run first.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -114,7 +114,7 @@ impl Run {
     }
 }
 
-/// The unread records that a run had at some moment.
+/// A snapshot of the unread records of a run.
 pub(super) struct RunSnapshot {
     page: Vec<u8>,
     pages: Snapshot,

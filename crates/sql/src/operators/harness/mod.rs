@@ -1,4 +1,5 @@
-//! Runs one operator without a runtime, for tests: batches in, rows as text out, snapshots and restores between.
+//! Test harness that runs one operator without a runtime: it feeds batches, returns the output as text, and
+//! takes and restores snapshots.
 
 mod text;
 
@@ -22,7 +23,7 @@ use streamkeeper_types::schema::{Field, to_arrow_schema};
 pub use self::text::show;
 use super::ROW_KIND;
 
-/// An operator that is open, and what it has emitted since it was last asked.
+/// An opened operator, and the output that has not been retrieved yet.
 pub struct Harness {
     operator: Box<dyn Operator<RecordBatch, RecordBatch>>,
     key_groups: Range<u16>,
@@ -306,7 +307,7 @@ pub fn batch(fields: &[Field], changelog: bool, lines: &[&str]) -> OperatorResul
     let lines = lines.iter().map(|l| l.split('|').map(str::trim).collect::<Vec<_>>()).collect::<Vec<_>>();
     let skip = usize::from(changelog);
     if let Some(line) = lines.iter().find(|line| line.len() != fields.len() + skip) {
-        return Err(OperatorError::fatal(format!("{line:?} has not {} values", fields.len() + skip)));
+        return Err(OperatorError::fatal(format!("{line:?} does not have {} values", fields.len() + skip)));
     }
     let column = |(index, field): (usize, &Field)| -> OperatorResult<ArrayRef> {
         let text = lines.iter().map(|line| Some(line[index + skip]).filter(|v| *v != "null"));

@@ -1,4 +1,4 @@
-//! Values of columns as text, and back.
+//! Converts column values to and from text, for tests.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
-//! What a table has answered when it was asked for the rows of some keys, for as long as that holds.
+//! The cache of a lookup join: the rows that the table returned for each key, until they expire.
 //!
-//! Invariants: of each key that is held, all rows are; and a batch is joined with answers that hold when it comes.
+//! Invariants: a cached key has all its rows in the cache. A batch is joined only with entries that are valid
+//! when it arrives.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::operators::calc::Calc;
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::JoinSpec;
 
-/// How often to look for answers that hold no more.
+/// Interval between sweeps for expired entries.
 const SWEEP_MS: i64 = 1000;
 
 pub(super) struct Answers {
@@ -179,7 +180,7 @@ impl Answers {
     }
 }
 
-/// So many rows can be told apart by what stands in place of their kind.
+/// Number of rows that can be numbered in the `Int8` row kind column.
 const PIECE: usize = 1 << 7;
 
 /// The rows to look up, and of each the place that it has in `places`. What is computed leaves rows out, but passes on the column of row kinds: here

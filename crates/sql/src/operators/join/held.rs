@@ -1,8 +1,8 @@
-//! One side of a regular join: its rows by key, found again by content when they are retracted.
+//! The state of one input of a regular join: its rows by key, with an index by content for retractions.
 //!
-//! Invariants: the rows of a key form a list in their order of arrival; equal rows form a stack whose top the index
-//! names. Rows are told apart by 128 bits of hash of all their columns, which no input can aim at, since the seeds are
-//! drawn per process.
+//! Invariants: the rows of a key form a list in arrival order. Equal rows form a stack, and the index points
+//! to its top. Rows are identified by a 128-bit hash of all their columns; the seeds are random per process,
+//! so input cannot be crafted to collide.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use super::state::fingerprint;
 use crate::expr::equality::in_order;
 use crate::operators::keyed::Declared;
 
-/// Rows of one side of a join.
+/// Rows stored by key, such as those of one join input.
 pub(crate) struct Held {
     pub(crate) name: &'static str,
     pub(crate) columns: Vec<Field>,

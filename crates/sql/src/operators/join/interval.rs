@@ -1,9 +1,9 @@
-//! Interval join: rows of equal key whose event times are within an interval of each other.
+//! Interval join: joins rows with equal keys whose event times are within an interval of each other.
 //!
-//! Invariants: a row is held as long as a row that is not late may still match it, that is until
-//! `time + reach <= watermark`, where `reach` is how far the other side's partners may lie behind it. One that comes after that is
-//! held until the next watermark, so that two late rows find each other whichever is read first. The forwarded
-//! watermark stays behind by the larger reach, so that no output is late by either side's time.
+//! Invariants: a row is retained as long as an on-time row can still match it, that is until `time + reach <=
+//! watermark`, where `reach` is how much later its matches on the other side can be. A row that arrives after
+//! that is retained until the next watermark, so two late rows match regardless of which is read first. The
+//! output watermark is delayed by the larger reach, so no output row is late by either side's time.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -28,13 +28,13 @@ use crate::plan::spec::{IntervalJoinSpec, JoinKind};
 
 const EVENT_TIME: &str = "the event time of an interval join";
 
-/// About what the place of a row takes by its key and by its time.
+/// Approximate size of a row's entries in the key index and the time index.
 const PLACE_BYTES: usize = 48;
 
 /// Joins two insert-only inputs within an interval of event time.
 pub type IntervalJoin = Keyed<Intervals>;
 
-/// What an [`IntervalJoin`] keeps, and does with it.
+/// State and logic of an [`IntervalJoin`].
 pub struct Intervals {
     joined: Joined,
     keys: GroupTable,

@@ -1,8 +1,9 @@
-//! Lookup join: each row of the input with the rows of a table as it is when the row comes.
+//! Lookup join: joins each input row with the contents of a table at the time the row arrives.
 //!
-//! Invariants: no row comes in before the whole table was read once, and each meets all changes of the table that had arrived
-//! before it; or the table was asked for the rows of its key, not longer ago than the answer holds. There is no state: after a restore the
-//! table is read again. It is to be the first operator of its task, which is what is asked whether it wants input.
+//! Invariants: for a fully cached table, no input is accepted until the table has been loaded once, and each
+//! row sees all table changes that arrived before it. For a table that is queried by key, each row sees a
+//! result that has not expired. The operator has no state: after a restore, the table is read again. It must
+//! be the first operator of its task, because the task asks only that operator whether it is ready for input.
 
 use arrow::array::{AsArray, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
@@ -22,7 +23,7 @@ use crate::operators::calc::{Calc, missing_row_kind};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::{JoinKind, LookupJoinSpec};
 
-/// Looks rows up.
+/// The lookup join operator.
 pub struct LookupJoin {
     spec: LookupJoinSpec,
     joined: Joined,

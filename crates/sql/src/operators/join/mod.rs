@@ -1,13 +1,14 @@
-//! Joins of two inputs: by window, by an interval of event time, with versions, unbounded over changelogs; and with a table that is
-//! looked up in.
+//! Join operators: window, interval, temporal, regular and lookup joins.
 //!
-//! - [`interval`]: rows of equal key whose event times are near each other
-//! - [`window`]: rows of equal window and key
-//! - [`regular`]: all rows of equal key, over changelogs; [`rules`]: which changes it gives; [`held`]: one side of it; [`wide`]: its rows on disk, of keys with very many
-//! - [`temporal`]: rows with the version of the other side that was the newest at their event time; [`versions`]: that side
-//! - [`lookup`]: rows with those of a table as it is at the moment
-//! - [`row_store`]: the rows of one side; [`output`]: the columns of both sides next to each other
-//! - [`state`]: what a checkpoint has of rows; event times, also of windows in local time
+//! - [`interval`]: joins rows with equal keys and nearby event times
+//! - [`window`]: joins rows with equal windows and keys
+//! - [`regular`]: joins two changelogs by key; [`rules`]: the changes that it emits; [`held`]: the state of
+//!   one input; [`wide`]: spilling for keys with very many rows
+//! - [`temporal`]: joins each row with the version that was valid at its event time; [`versions`]: the
+//!   versioned table
+//! - [`lookup`]: joins each row with the current contents of a table
+//! - [`row_store`]: row storage for one input; [`output`]: builds output batches
+//! - [`state`]: checkpointing of rows, and event times, including those of windows in local time
 
 mod answers;
 pub(crate) mod held;

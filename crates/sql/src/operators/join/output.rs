@@ -1,4 +1,4 @@
-//! What joins emit: the columns of both sides next to each other, in batches of bounded size.
+//! Builds join output: the columns of both inputs side by side, in batches of bounded size.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::operators::calc::{Selection, changelog_schema, select};
 use crate::operators::keys::GroupTable;
 use crate::plan::spec::JoinSpec;
 
-/// Rows of one emitted batch, at most.
+/// Maximum number of rows in an output batch.
 pub(crate) const OUTPUT_ROWS: usize = 8192;
 
-/// Puts output batches together.
+/// Builds the output batches of a join.
 #[derive(Debug)]
 pub(crate) struct Joined {
     schema: SchemaRef,
@@ -94,7 +94,8 @@ impl Joined {
     }
 }
 
-/// Pairs of a left and a right row, those of one left row next to each other; [`NO_ROW`] on the right: it has no candidate.
+/// Candidate pairs of a left and a right row, grouped by left row. [`NO_ROW`] on the right means that the
+/// left row has no candidate.
 #[derive(Default)]
 pub(crate) struct Candidates {
     pub(crate) left: Vec<u32>,
@@ -170,7 +171,7 @@ pub(crate) fn key_types(fields: &[Field], keys: &[usize]) -> Vec<ArrowType> {
 
 /// What an operator holds until it is opened.
 pub(crate) fn no_keys() -> GroupTable {
-    GroupTable::new(&[]).expect("a table without key columns needs nothing")
+    GroupTable::new(&[]).expect("creating a table without key columns cannot fail")
 }
 
 /// True for each row with a NULL in one of the columns; `None` when there is no such row.

@@ -1,6 +1,8 @@
-//! Regular join: both inputs are kept for good, and each change of one is joined with all that the other holds.
+//! Regular join: stores both inputs indefinitely, and joins each change on one side with the matching rows of
+//! the other.
 //!
-//! Invariant: at any point the changes emitted so far add up to the join of the rows held. Which these are is told by [`Rules`].
+//! Invariant: at any point, the emitted changelog materializes to the join of the stored rows. [`Rules`]
+//! determines the changes to emit.
 
 use std::time::Duration;
 
@@ -25,13 +27,13 @@ use crate::operators::keyed::{ByKey, Declared, Keyed, Used};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::{JoinKind, RegularJoinSpec};
 
-/// Partners looked up before they are used.
+/// Number of matching rows that are looked up before they are processed.
 const PARTNERS: usize = 1 << 16;
 
-/// Joins two changelogs for good.
+/// Operator that joins two changelogs without a time bound.
 pub type RegularJoin = Keyed<Sides>;
 
-/// What a [`RegularJoin`] keeps, and does with it.
+/// State and logic of a [`RegularJoin`].
 pub struct Sides {
     rules: Rules,
     keys: GroupTable,

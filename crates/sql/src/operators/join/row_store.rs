@@ -1,7 +1,8 @@
-//! Rows of one side of a join, kept as the batches that brought them.
+//! Row storage for one join input, which keeps rows in the Arrow batches they arrived in.
 //!
-//! Invariant: a slot names one live row until it is removed, wherever the row's batch moves: small batches are merged
-//! and batches with mostly dead rows are rewritten, each row at most a constant number of times.
+//! Invariant: a slot identifies one live row until that row is removed, even across compaction. Small batches
+//! are merged and batches with mostly dead rows are rewritten; each row is copied at most a constant number
+//! of times.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,16 +21,17 @@ use crate::batch_size::{self, MAX_BATCH_BYTES, row_bytes, widest_row};
 pub(crate) use crate::gather::NO_ROW;
 use crate::gather::{WIDE_ROWS, take};
 
-/// Batches with fewer rows and fewer bytes are merged. That takes their memory once more, so few wide rows stay where they are.
+/// Batches below both this row count and the byte limit are merged. Merging temporarily doubles their memory,
+/// so batches of a few wide rows are left alone.
 const SMALL_ROWS: usize = 4096;
 const SMALL_BYTES: usize = 256 << 10;
 /// How many small batches are merged at once.
 const SMALL_BATCHES: usize = 64;
 /// Rows of a rewritten batch.
 const MERGED_ROWS: usize = 1 << 16;
-/// Batches are rewritten until they have so many bytes together, and dropped before the next ones are.
+/// Compaction rewrites batches up to this total size, and frees them before it continues.
 const REWRITTEN_BYTES: usize = 4 << 20;
-/// Name of the number that a checkpoint keeps with each row.
+/// Name of the extra integer column that a checkpoint stores with each row.
 const EXTRA: &str = "$associations";
 
 #[derive(Debug)]
@@ -47,7 +49,7 @@ impl Chunk {
     }
 }
 
-/// See the module.
+/// Stores rows in Arrow batches, and addresses them by stable slots.
 #[derive(Debug)]
 pub(crate) struct RowStore {
     /// One NULL per column.
@@ -66,7 +68,7 @@ pub(crate) struct RowStore {
     widest: usize,
 }
 
-/// What a checkpoint keeps of a chunk.
+/// The snapshot of a chunk for a checkpoint.
 pub struct CapturedChunk {
     batch: RecordBatch,
     /// The live rows; `None`: all.
@@ -391,7 +393,7 @@ pub(crate) fn numbers<'a, T: 'a>(
 pub(crate) fn split_extra(stored: &RecordBatch) -> OperatorResult<(RecordBatch, Vec<i32>)> {
     let last = stored.num_columns().saturating_sub(1);
     let extra = stored.columns().last().and_then(|column| column.as_primitive_opt::<Int32Type>());
-    let extra = extra.ok_or_else(|| OperatorError::fatal("rows in the checkpoint are damaged"))?;
+    let extra = extra.ok_or_else(|| OperatorError::fatal("the rows in the checkpoint are corrupt"))?;
     Ok((stored.project(&(0..last).collect::<Vec<_>>())?, extra.values().to_vec()))
 }
 

@@ -1,8 +1,9 @@
-//! Which changes a regular join gives for a change of one of its inputs.
+//! Computes the changelog that a regular join emits for a change on one of its inputs.
 //!
-//! Invariant: kinds and their order are Flink's, partner by partner: where a row that arrives is the first match, the partner's NULL row is deleted before
-//! the match is inserted; where one that leaves is the last, the match is deleted before the NULL row comes back. Sides that emit NULL rows (and the left of
-//! semi and anti joins) count the partners of each row to know the first and the last.
+//! Invariant: the row kinds and their order match Flink's, for each matching row. When an inserted row is the
+//! first match, the other row's null-padded result is deleted before the match is inserted. When a retracted
+//! row was the last match, the match is deleted before the null-padded result is inserted again. Outer sides,
+//! and the left side of semi and anti joins, count the matches of each row to detect the first and the last.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::Output;
@@ -15,14 +16,14 @@ use super::row_store::NO_ROW;
 use crate::operators::keys::NO_GROUP;
 use crate::plan::spec::{JoinKind, JoinSpec};
 
-/// See the module.
+/// Computes the output changelog of a regular join.
 pub(super) struct Rules {
     kind: JoinKind,
     joined: Joined,
     output_changelog: bool,
 }
 
-/// The changes of a batch that arrived.
+/// The changes in an input batch.
 pub(super) struct Changes {
     pub(super) input: usize,
     pub(super) rows: RecordBatch,
@@ -34,7 +35,7 @@ pub(super) struct Changes {
     pub(super) slots: Vec<u32>,
 }
 
-/// One of them.
+/// One change in an input batch.
 pub(super) struct Change {
     input: usize,
     kind: i8,
@@ -45,7 +46,7 @@ pub(super) struct Change {
     content: Option<u128>,
 }
 
-/// The partners of consecutive rows of a batch.
+/// The matching rows on the other side, for consecutive rows of a batch.
 #[derive(Default)]
 pub(super) struct Partners {
     pub(super) slots: Vec<u32>,
@@ -53,7 +54,7 @@ pub(super) struct Partners {
     pub(super) ends: Vec<usize>,
 }
 
-/// Changes to be emitted: kind, row of the batch that arrived, slot of the other side.
+/// Buffered output changes: the row kind, the row in the input batch, and the slot on the other side.
 #[derive(Default)]
 pub(super) struct Pending {
     kinds: Vec<i8>,
@@ -209,7 +210,7 @@ impl Rules {
     ) -> OperatorResult<()> {
         if !self.output_changelog && pending.kinds.iter().any(|kind| *kind != INSERT) {
             return Err(OperatorError::fatal(
-                "a join planned as insert-only has to retract a row; this is an error of the planner",
+                "a join planned as insert-only has to retract a row; this is a planner bug",
             ));
         }
         let (input, left_only) = (changes.input, self.is_left_only());

@@ -1,4 +1,4 @@
-//! What the operators that buffer rows have in common: event times, and rows in a checkpoint.
+//! Helpers for operators that buffer rows: reading event times, and checkpointing rows.
 
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
 use arrow::compute::{cast, filter_record_batch};
@@ -84,7 +84,7 @@ pub(crate) fn millis(column: &ArrayRef, what: &str) -> OperatorResult<Vec<i64>> 
     })
 }
 
-/// How the windows' local times become event times.
+/// Converts the local times of window bounds to event time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EventTime(Zone);
 

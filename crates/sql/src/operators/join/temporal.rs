@@ -1,10 +1,17 @@
-//! Temporal join by event time: each row of the left with the version of the right that was the newest at its time.
+//! Event-time temporal join: joins each left row with the version of the right row that was valid at its
+//! event time.
 //!
-//! Invariants: a left row waits until the watermark has reached its time, and goes out once, in its order of arrival among
-//! those of its key. A key has a timer at the smallest time that it was told since the last one came, which is also when
-//! versions go that are too old: as in Flink, a left row that is late is joined with what is there then. A deletion takes nothing from
-//! rows up to the watermark of the right at which it came, however long they wait for that of the left. If the left is updated, a row that
-//! is taken back finds the version with which it was joined: none that came later counts for it, and the version is kept for it.
+//! Invariants:
+//!
+//! - A left row is buffered until the watermark reaches its time. It is emitted once, in arrival order within
+//!   its key.
+//! - Each key has a timer at the smallest time that was registered since its last timer fired. Expired
+//!   versions are removed when it fires. As in Flink, a late left row is joined with whatever versions
+//!   remain.
+//! - A deletion does not affect left rows up to the right input's watermark at its arrival, however long they
+//!   wait for the left watermark.
+//! - If the left input is updating, a retraction is joined with the same version as the original row: later
+//!   versions do not apply to it, and that version is retained for it.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -31,15 +38,15 @@ use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 use crate::plan::spec::{JoinKind, TemporalJoinSpec};
 
 const LEFT: &str = "left";
-const LEFT_TIME: &str = "the event time of the left of a temporal join";
-const RIGHT_TIME: &str = "the event time of the right of a temporal join";
+const LEFT_TIME: &str = "the event time of the left input of a temporal join";
+const RIGHT_TIME: &str = "the event time of the right input of a temporal join";
 /// The approximate memory of a row's entry in the queue of its key, which has room for at least four.
 const PENDING_ROW_BYTES: usize = 48;
 
-/// Joins rows with versions.
+/// Operator that joins rows with a versioned table.
 pub type TemporalJoin = Keyed<Temporal>;
 
-/// What a [`TemporalJoin`] keeps, and does with it.
+/// State and logic of a [`TemporalJoin`].
 pub struct Temporal {
     spec: TemporalJoinSpec,
     joined: Joined,
@@ -63,7 +70,7 @@ pub struct Temporal {
     added: Vec<RecordBatch>,
 }
 
-/// What goes out and what goes by that.
+/// The row pairs to emit when timers fire, and the versions that expire as a result.
 #[derive(Default)]
 struct Due {
     pairs: Candidates,

@@ -1,11 +1,12 @@
-//! The right of a temporal join: the versions of each key.
+//! The versioned table of a temporal join: the row versions of each key.
 //!
-//! Invariants: of one key and one time there is one version, the last to arrive; the newest version that is not newer than the
-//! watermark stays, with all that are newer, and the older ones go when the key's time comes, unless rows that were joined with them may be
-//! taken back.
+//! Invariants: for each key and time there is one version, the last to arrive. The latest version at or
+//! before the watermark is retained, with all later ones. Older versions are removed when the key's timer
+//! fires, unless rows that were joined with them can still be retracted.
 //!
-//! A deletion has the time of the row that it deletes, so it may come long after that. It counts for rows behind the watermark of the
-//! right at which it came: until then the version was there, whoever is read faster.
+//! A deletion carries the time of the row that it deletes, so it can arrive long after that time. It applies
+//! only to rows later than the right input's watermark at its arrival. Earlier rows still see the version,
+//! regardless of which input is read faster.
 
 use std::sync::Arc;
 
@@ -24,13 +25,13 @@ use crate::operators::keyed::Declared;
 use crate::operators::keys::NO_GROUP;
 
 const ROWS: &str = "versions";
-/// Those that are more than a row and its time.
+/// Name of the state for versions that carry validity metadata in addition to a row and its time.
 const MARKED: &str = "marked-versions";
-/// What a checkpoint says of each row of [`ROWS`].
+/// Flag that a checkpoint stores with a row of [`ROWS`].
 const DELETED: i32 = 1;
 const IS_MARKED: i32 = 2;
 
-/// For which rows a version counts.
+/// Determines the left rows for which a version is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Marks {
     /// For those behind this time only; of versions of one time the later ones follow.
@@ -64,7 +65,7 @@ impl Version {
     }
 }
 
-/// Versions of a checkpoint.
+/// Versions that were read from a checkpoint.
 pub(crate) struct Stored {
     pub(crate) rows: RecordBatch,
     pub(crate) deleted: Vec<bool>,

@@ -1,7 +1,7 @@
-//! The rows that one side of a regular join has of keys with very many, on disk.
+//! Spills the rows of very large ("wide") keys on one side of a regular join.
 //!
-//! Where rows can be taken back they are found by their content, and come as partners in no particular order. Others keep the order of their arrival: those
-//! on disk came before those in memory.
+//! If the input has retractions, rows are looked up by content, and matches are returned in no particular
+//! order. Otherwise rows keep their arrival order: spilled rows precede those in memory.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,13 +18,13 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 
 use super::held::Held;
 
-/// Rows that have come back as partners go again when they take this part of the memory.
+/// Rows that were reloaded as matches are spilled again when they occupy this fraction (1/n) of the memory.
 const BROUGHT_PART: usize = 8;
 
-/// Rows that cannot be spilled again leave this part of the process's memory free.
+/// Fraction (1/n) of the process's memory that must remain free when rows cannot be spilled again.
 const RESERVE_PART: u64 = 16;
 
-/// See the module.
+/// The spilled rows of very large keys on one side of a join.
 #[derive(Default)]
 pub(super) struct WideRows {
     pub(super) wide: Wide,
@@ -34,7 +34,7 @@ pub(super) struct WideRows {
     retry: Option<(Instant, OperatorError)>,
 }
 
-/// Rows as a checkpoint has them, in Arrow's row format.
+/// Encodes rows, with their checkpoint schema, in Arrow's row format.
 struct Format(SchemaRef, RowConverter);
 
 impl Format {
@@ -128,7 +128,7 @@ impl WideRows {
         keys.dedup();
         match self.put(side, &keys) {
             Err(error) if is_spill_failure(&error.to_string()) => {
-                notice::warn(format_args!("{error}. It stays in memory until the disk takes it"));
+                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
                 self.retry = Some((Instant::now() + RETRY_INTERVAL, error));
                 Ok(())
             }
@@ -153,7 +153,7 @@ impl WideRows {
 fn check_memory(limit: Option<Limit>, cause: &OperatorError) -> OperatorResult<()> {
     match limit {
         Some(Limit { all, free }) if free < all / RESERVE_PART => Err(OperatorError::fatal(format!(
-            "memory is nearly gone: {} of {} MiB are left for the rows of one join key, and {cause}",
+            "out of memory: only {} of {} MiB are free for the rows of one join key, and {cause}",
             free >> 20,
             all >> 20
         ))),

@@ -1,7 +1,7 @@
-//! Window join: rows of equal window and key, joined when the window closes.
+//! Window join: joins rows with equal windows and keys when the window closes.
 //!
-//! Invariant: a window's rows are held while it is [open](crate::operators::open_windows), then joined once and let go; rows
-//! that come for it later are dropped and counted.
+//! Invariant: a window's rows are buffered while it is [open](crate::operators::open_windows), then joined
+//! once and released. Rows that arrive later are dropped and counted as late.
 
 use std::sync::Arc;
 

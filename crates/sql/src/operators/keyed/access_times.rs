@@ -1,12 +1,12 @@
 //! The access times of keys with a [TTL](super::ttl), as checkpoints store them.
 //!
-//! Each TTL has a keyed state of its own, so the operator's rows are stored alike with and without a TTL, and
-//! a release that does not know access times ignores them. An entry is the [`place`] of a key and its access
-//! time, 8 bytes each, big endian. Keys that share a place all get the latest of their times: none expires
-//! early. The time of access is stored instead of the time of expiry, so that a changed TTL applies to
-//! restored keys too.
+//! Each TTL has its own keyed state, so the operator's rows are stored in the same way with and without a
+//! TTL, and a release that does not know access times ignores them. An entry is the key's hash ([`place`])
+//! and its access time, 8 bytes each, big endian. Keys with the same hash all get the latest of their times,
+//! so none expires early. The access time is stored instead of the expiry time, so that a changed TTL also
+//! applies to restored keys.
 //!
-//! Invariant: the access time of a key is in the same layer of a checkpoint as its rows.
+//! Invariant: the access time of a key is in the same delta of an incremental checkpoint as its rows.
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::spill::{key_group_of, place};

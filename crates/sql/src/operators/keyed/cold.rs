@@ -1,6 +1,7 @@
-//! Keys that have no room in memory: what an operator keeps of them is on local disk until their rows come again.
+//! Spills keyed state: when memory is full, idle keys are moved to local disk, and reloaded when their next
+//! row arrives.
 //!
-//! Invariant: while all keys fit, nothing is done but to count bytes, once a batch.
+//! Invariant: while all keys fit in memory, the only overhead is counting bytes once per batch.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,26 +27,28 @@ use super::used::{Mark, Used};
 use super::{ByKey, Declared, PIECE, rows_of};
 use crate::operators::keys::{NO_GROUP, hash_columns, key_columns};
 
-/// Keys that could not be put away stay in memory, and are put away no sooner than after this.
+/// Delay before a failed spill is retried. The keys stay in memory meanwhile.
 const PAUSE: Duration = streamkeeper_dataflow::spill::RETRY_INTERVAL;
 
-/// If there was little to put away, the next try comes after so many times what this one took.
+/// If a spill freed little memory, the next attempt is delayed by this multiple of the time that it took.
 const REST: u32 = 8;
 
-/// Rows that come back are given to the operator when they are this large together.
+/// Reloaded rows are passed to the operator once they reach this total size.
 const FETCHED_BYTES: usize = 4 << 20;
 
-/// Rows are turned into columns in pieces of about this size.
+/// Rows are decoded to columns in chunks of about this size.
 const PIECE_BYTES: usize = 4 << 20;
 
-/// A checkpoint's copy of what is in memory is taken to be at least this part of it: the rest finds the rows.
+/// Lower bound on the estimated size of a checkpoint's copy, as a fraction of the in-memory state. The
+/// remainder is indexes.
 const LEAST_COPIED: f64 = 0.5;
 
-/// To put half of the keys away takes about so many bytes for each of all: their ids and places, or the marks of those that stay. A checkpoint may have its
-/// copy at that time.
+/// Approximate scratch memory per key that is needed to spill half of the keys: their ids and hashes, or the
+/// access metadata of those that stay. A checkpoint may hold its copy at the same time.
 const SORTED_BYTES: usize = 16;
 
-/// Keys that were not used since the last checkpoint are put away by themselves if they are one in so many: the next one leaves their file out.
+/// Keys that are unchanged since the last checkpoint are spilled separately if they make up at least this
+/// fraction (1/n), so that the next checkpoint can skip their file.
 const UNCHANGED_PART: usize = 8;
 
 pub(super) struct Cold {
@@ -63,7 +66,8 @@ pub(super) struct Cold {
     expired_until: Timestamp,
 }
 
-/// How rows are written: the time at which a row is forgotten, if any is; the number of its state, if there are several; the row.
+/// The encoding of a spilled row: its expiry time, if there is a TTL; the index of its state, if there are
+/// several; and the row.
 struct Format {
     states: Vec<(SchemaRef, RowConverter)>,
     has_ends: bool,
@@ -100,7 +104,7 @@ impl Format {
     }
 }
 
-/// Rows of a state that come back.
+/// Rows of one state that were reloaded from disk.
 #[derive(Default)]
 struct Found {
     rows: RowBytes,
@@ -287,7 +291,7 @@ impl Cold {
         let is_relieved = match put_away {
             // There may be room in memory still.
             Err(error) if error.is_recoverable() => {
-                notice::warn(format_args!("{error}. It stays in memory until the disk takes it"));
+                notice::warn(format_args!("{error}. The state stays in memory until spilling succeeds"));
                 self.rests_until = Some(Instant::now() + PAUSE);
                 return Ok(());
             }
@@ -513,7 +517,7 @@ impl Cold {
     }
 }
 
-/// Rows for a checkpoint that is taken now.
+/// Decodes spilled rows for a checkpoint that is taken at `now`.
 struct Capture {
     format: Arc<Format>,
     now: Timestamp,
@@ -555,8 +559,9 @@ impl Expiries {
 pub(crate) fn tell_of_disk(memory: &StateMemory) {
     let (limit, directory) = (memory.limit() >> 20, memory.directory().display());
     notice::warn(format_args!(
-        "state has no room in {limit} MiB: keys that were not used for long go to {directory}, and come back more slowly. Raise \
-         taskmanager.memory.managed.size, or set state.backend.type to hashmap, if there is more memory"
+        "state exceeds the memory limit of {limit} MiB: idle keys are spilled to {directory}, and \
+         are slower to access. If more memory is available, raise taskmanager.memory.managed.size, \
+         or set state.backend.type to hashmap"
     ));
 }
 

@@ -1,6 +1,7 @@
-//! When something becomes due of keys that are on disk, such as the end of a session.
+//! Timers of spilled keys, such as the end of a session window.
 //!
-//! Invariant: of each key on disk there is an entry for the time at which something is due. There may be older ones, by which it comes back too early.
+//! Invariant: each spilled key has an entry for its next due time. Stale entries may remain, and only cause
+//! the key to be reloaded early.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::spill::Spilled;
 use streamkeeper_dataflow::time::Timestamp;
 
-/// The places of keys, in the order of time.
+/// The hashes of spilled keys, ordered by due time.
 pub(super) struct Due {
     entries: Spilled,
     /// Places that are due, and exceeded the limit of the last [`Due::take`].

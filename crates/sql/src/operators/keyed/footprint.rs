@@ -1,4 +1,4 @@
-//! The memory account of all operators that keep state by key.
+//! Memory accounting for all operators with keyed state.
 
 use super::{ByKey, Keyed};
 use crate::operators::account::{Footprint, SqlOperator};

@@ -1,6 +1,7 @@
-//! What is kept by key, in memory or on disk.
+//! Keyed state in two tiers: memory and local disk.
 //!
-//! Invariant: each key is either in the operator's table or on disk. A wide one is in the table, whatever it has on disk.
+//! Invariant: each key is either in the operator's in-memory table or on disk. A very large ("wide") key
+//! stays in the table, even if some of its entries are spilled.
 
 use arrow::array::{Array, ArrayRef, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
@@ -16,7 +17,7 @@ use super::{ByKey, Declared, Used};
 use crate::operators::join::row_store::CapturedChunk;
 use crate::operators::keys::{HashKeys, NO_GROUP, key_columns};
 
-/// See the module.
+/// An operator's keyed state, in memory and on disk.
 pub(crate) struct Held<S> {
     pub(crate) state: S,
     pub(super) states: Vec<Declared>,

@@ -1,4 +1,4 @@
-//! How the checkpoints of an operator build on one another.
+//! Tracks an operator's incremental checkpoints: which earlier checkpoint each delta is based on.
 
 use streamkeeper_dataflow::checkpoint::increment::{Begun, History, Increments, Parts};
 use streamkeeper_dataflow::element::CheckpointId;

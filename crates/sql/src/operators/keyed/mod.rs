@@ -1,14 +1,14 @@
-//! Operators that keep something by key.
+//! The framework for operators with keyed state.
 //!
-//! Such an operator says what a batch does, and how the rows of its states come out and go in ([`ByKey`]). What becomes of these is the same for all, and is
-//! done by [`Keyed`]: they are written to checkpoints and restored, move by key group, are forgotten when their time to live has passed, and go to disk
-//! while there is no room in memory.
+//! An operator implements [`ByKey`], which defines how it processes a batch, and how its state is exported
+//! and imported as rows. [`Keyed`] provides the rest for all of them: checkpointing and restore,
+//! redistribution by key group, state TTL, and spilling when memory is full.
 //!
-//! - [`held`]: what is in memory, and what is on disk; [`cold`]: the latter; [`due`]: when it has to come back
-//! - [`used`]: when keys were used last; [`layers`]: how checkpoints build on one another; [`unread`]: what is still to be restored of one
+//! - [`held`]: the memory and disk tiers; [`cold`]: spilling; [`due`]: timers of spilled keys
+//! - [`used`]: last access per key; [`layers`]: incremental checkpoints; [`unread`]: lazy restore
 //! - [`restore`]: restoring within the memory budget
 //! - [`ttl`]: state TTL; [`access_times`]: what checkpoints store for it
-//! - [`panes`]: what is kept for a while only, and is dropped as a whole
+//! - [`panes`]: short-lived state that is dropped as a whole
 
 mod access_times;
 mod cold;
@@ -53,16 +53,17 @@ use super::join::captured;
 use super::join::row_store::CapturedChunk;
 use super::keys::{GroupTable, key_columns};
 
-/// Rows that are looked at in one piece.
+/// Number of rows that are processed in one chunk.
 const PIECE: usize = 1 << 16;
 
-/// The keys that are gone since the checkpoint that another one builds on.
+/// Name of the state that lists the keys deleted since the base of an incremental checkpoint.
 const GONE: &str = "gone-keys";
 
-/// If more keys go between two checkpoints, and more than are there, they are not remembered.
+/// Deleted keys are no longer tracked once their number since the last checkpoint exceeds both this limit and
+/// the number of live keys.
 const MOST_GONE: usize = 1 << 16;
 
-/// One of the states that a checkpoint has of an operator.
+/// Describes one of the states that an operator writes to checkpoints.
 pub struct Declared {
     /// Its name there.
     pub(crate) name: &'static str,
@@ -84,7 +85,7 @@ impl Declared {
     }
 }
 
-/// What an operator keeps by the ids of a [`GroupTable`], and what it does with it.
+/// The state and logic of a keyed operator, indexed by the ids of a [`GroupTable`].
 pub trait ByKey {
     /// The states, in the order in which they are taken in. Where each state has its own TTL, the input of
     /// the same number writes it.
@@ -307,7 +308,7 @@ pub trait ByKey {
     }
 }
 
-/// An operator that keeps something by key.
+/// An operator with keyed state.
 pub struct Keyed<S> {
     pub(super) held: Held<S>,
     share: KeyedShare,

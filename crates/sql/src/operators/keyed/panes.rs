@@ -1,6 +1,6 @@
-//! Panes: what is kept by key for a span of time, and dropped as a whole.
+//! Panes: keyed state that belongs to a time range, and is dropped as a whole.
 //!
-//! Each pane has files of its own, so that nobody has to look for what is over.
+//! Each pane has its own spill files, so dropping it requires no scan for expired entries.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,7 +21,7 @@ use crate::operators::parts::{SMALL_SPILL_BYTES, coalesced};
 /// A pane that takes less than this spills as a whole: halving it again and again would write many tiny runs.
 const SMALL_PANE_BYTES: usize = 1 << 20;
 
-/// Three numbers by which the operator knows a pane.
+/// The three integers that identify a pane within its operator.
 pub(crate) type Name = [i64; 3];
 
 /// The panes of an operator.

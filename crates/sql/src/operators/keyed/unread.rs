@@ -1,9 +1,10 @@
-//! Large state of a checkpoint that has not been read yet, while rows flow already.
+//! Restores large state lazily, while rows are already being processed.
 //!
-//! It is read in slices of key groups: one for which a row has come at once, the others between two batches.
+//! The state is read in slices of key groups. A slice is read immediately when a row for it arrives; the
+//! others are read between batches.
 //!
-//! Invariants: no row is processed before the slice of its key is there. Nothing is captured before all slices are, so that no checkpoint follows on one
-//! that is damaged.
+//! Invariants: no row is processed before the slice of its key is restored. No snapshot is taken until all
+//! slices are restored, so no checkpoint is ever based on a corrupt one.
 
 use std::ops::{Range, RangeInclusive};
 use std::time::{Duration, Instant};
@@ -16,13 +17,15 @@ use streamkeeper_dataflow::time::Timestamp;
 
 use crate::operators::keys::hash_columns;
 
-/// Less is read in a moment.
+/// Smaller state is quick enough to restore eagerly.
 const LARGE_BYTES: u64 = 32 << 20;
 
-/// However many key groups there are: to cut out a slice takes a look at each piece of the state.
+/// Maximum number of slices, regardless of the number of key groups. Extracting a slice has to inspect every
+/// part of the state.
 const MOST_SLICES: usize = 128;
 
-/// Between two slices that nobody has asked for, rows have this part of the time that the first has taken.
+/// Between two background slices, row processing gets this fraction (1/n) of the time that the first of them
+/// took.
 const ROWS_PART: u32 = 8;
 
 pub(super) struct Unread {
@@ -44,7 +47,7 @@ impl Unread {
             return None;
         }
         let slices = Some(slices(&pieces)).filter(|slices| slices.len() > 1)?;
-        tracing::info!("{} MiB of state are restored while rows flow", bytes >> 20);
+        tracing::info!("restoring {} MiB of state lazily, while rows are processed", bytes >> 20);
         let (restored, due, begun) = (restored.clone(), Timestamp::MIN, Instant::now());
         Some(Self { restored, max_parallelism, slices, due, begun })
     }
@@ -77,7 +80,7 @@ impl Unread {
     /// Whether all slices were taken, which is then told.
     pub(super) fn has_ended(&self) -> bool {
         if self.slices.is_empty() {
-            tracing::info!("all state is there after {:.1} s", self.begun.elapsed().as_secs_f64());
+            tracing::info!("lazy state restore completed after {:.1} s", self.begun.elapsed().as_secs_f64());
         }
         self.slices.is_empty()
     }

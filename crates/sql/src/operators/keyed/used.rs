@@ -1,5 +1,5 @@
-//! When keys were used last: what has not been for long is forgotten, where state has a time to live, or goes to disk first; and what has not been since a
-//! checkpoint is left out of the next one.
+//! Tracks the last access of each key. This determines which keys expire under a state TTL, which are spilled
+//! first, and which are unchanged and can be omitted from the next incremental checkpoint.
 
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use super::ByKey;
 use super::ttl::Ttls;
 use crate::operators::keys::GroupTable;
 
-/// What a use adds to the heat of a key, of which an eighth is lost whenever keys are put away. So a key that was used three times outlasts those that
-/// were used once, for nine such rounds. Of hot keys (Zipf's law) a fifth fewer come back from disk than if half was lost.
+/// Heat that one access adds to a key. Heat decays by an eighth in each spill round, so a key with three
+/// accesses outlasts keys with one for nine rounds. With Zipf-distributed keys, this causes a fifth fewer
+/// reloads than a decay by half.
 const USE: u8 = 16;
 const HOTTEST: u8 = 3 * USE;
 
-/// By key. An operator tells it of the keys of each batch.
+/// Access metadata per key. The operator reports the keys of each batch to it.
 pub struct Used {
     pub(super) ttls: Ttls,
     /// By key: how much it was used of late, up to [`HOTTEST`]. Not kept while there is much room.
@@ -31,7 +32,7 @@ pub struct Used {
     gone: Vec<(u32, Vec<ArrayRef>)>,
 }
 
-/// What is known of a key that comes back to the table.
+/// The access metadata of a key that is reloaded into the table.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Mark {
     /// When what a state has of it is forgotten.

@@ -1,4 +1,5 @@
-//! Byte strings by id, in one buffer. A removed one leaves a hole; the buffer is rewritten when holes fill half of it.
+//! An arena of byte strings, indexed by id. Removal leaves a hole, and the buffer is compacted when holes
+//! fill half of it.
 
 use arrow::array::BinaryArray;
 use arrow::buffer::{NullBuffer, OffsetBuffer};
@@ -9,7 +10,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::numbered::Keys;
 
-/// See the module.
+/// Byte strings in one buffer, indexed by id.
 #[derive(Debug, Default)]
 pub(super) struct ByteKeys {
     ranges: Vec<(usize, usize)>,
@@ -69,7 +70,7 @@ impl ByteKeys {
         let ranges: Vec<_> = ids.iter().map(|id| self.ranges[*id as usize]).collect();
         let length: usize = ranges.iter().map(|(start, end)| end - start).sum();
         if i32::try_from(length).is_err() {
-            return Err(OperatorError::fatal("the keys of one batch have more than 2 GiB"));
+            return Err(OperatorError::fatal("the keys of one batch exceed 2 GiB"));
         }
         let mut bytes = Vec::with_capacity(length);
         // Keys that came one after the other are copied together.

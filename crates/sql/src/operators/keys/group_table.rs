@@ -1,7 +1,7 @@
-//! [`GroupTable`]: numbers distinct keys.
+//! [`GroupTable`] assigns dense integer ids to distinct keys.
 //!
-//! Invariant: two rows get the same id exactly when their keys are equal, NULL being equal to NULL; an id stays with
-//! its key until [`GroupTable::remove`].
+//! Invariant: two rows get the same id exactly when their keys are equal, with NULL equal to NULL. A key
+//! keeps its id until [`GroupTable::remove`].
 
 use std::sync::Arc;
 
@@ -21,13 +21,13 @@ use super::numbered::{Keys, NextId, Numbered};
 use crate::expr::equality::{holds_maps, in_order};
 use crate::integer_columns::{is_integer_like, narrow, widen};
 
-/// The key of a row that holds none: the answer of [`GroupTable::lookup`] for an unknown key.
+/// The id that [`GroupTable::lookup`] returns for an unknown key.
 pub const NO_GROUP: u32 = u32::MAX;
 
-/// Keys that are hashed at a time.
+/// Number of keys that are hashed at a time.
 const HASHED_KEYS: usize = 1 << 16;
 
-/// Numbers distinct keys densely from 0, and gives the keys back.
+/// Maps distinct keys to dense ids starting at 0, and ids back to keys.
 #[derive(Debug)]
 pub struct GroupTable {
     types: Vec<ArrowType>,
@@ -436,7 +436,10 @@ impl GroupTable {
             return Ok(());
         }
         let found = keys.iter().map(|key| key.data_type().to_string()).collect::<Vec<_>>();
-        Err(OperatorError::fatal(format!("keys of types {found:?} came where {:?} were planned", self.types)))
+        Err(OperatorError::fatal(format!(
+            "the key columns have types {found:?}, but the plan expects {:?}",
+            self.types
+        )))
     }
 }
 

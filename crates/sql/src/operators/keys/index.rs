@@ -1,10 +1,11 @@
-//! [`Index`]: finds ids by 32 bits of the hashes of their keys.
+//! [`Index`] is a hash table that maps 32-bit key hashes to ids.
 //!
-//! A hash table of our own, since one for millions of keys is only as fast as it is [read ahead](read_ahead_by), which takes knowing where an entry is. An
-//! entry is in the first bucket with room from the one that its hash names. Buckets are in the order of hashes, so that the table grows in one pass, without
-//! a look at any key.
+//! It is custom-built because a table with millions of keys is only fast with [prefetching](read_ahead_by),
+//! which needs the address of an entry. It uses linear probing over buckets. Buckets are ordered by hash, so
+//! the table grows in one pass, without reading any key.
 //!
-//! Invariants: all buckets between an entry and the one that its hash names are full. A bucket's free slots are its last. A quarter of all slots is free.
+//! Invariants: all buckets between an entry's home bucket and its actual bucket are full. A bucket's free
+//! slots are at its end. A quarter of all slots is free.
 
 use std::hint::select_unpredictable;
 
@@ -16,10 +17,10 @@ use super::NO_GROUP;
 
 const SLOTS: usize = 8;
 
-/// So many entries for each bucket, and the table is full.
+/// Average number of entries per bucket at which the table is full.
 const ROOM: usize = SLOTS / 4 * 3;
 
-/// A line of the processor's cache. All its slots are compared at once: a branch for each would be a guess.
+/// One CPU cache line. All its slots are compared at once, which avoids unpredictable branches.
 #[derive(Debug, Clone, Copy)]
 #[repr(align(64))]
 struct Bucket {
@@ -74,7 +75,7 @@ fn slot_of(values: &[u32; SLOTS], value: u32) -> usize {
     (slots_of(values, value) | 1 << SLOTS).trailing_zeros() as usize
 }
 
-/// See the module.
+/// A hash table from 32-bit key hashes to ids.
 #[derive(Debug)]
 pub(super) struct Index {
     /// A power of two.

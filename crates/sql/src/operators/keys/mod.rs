@@ -1,7 +1,8 @@
-//! Keys of rows: the canonical hash that decides the key group, and [`GroupTable`], which numbers distinct keys.
+//! Row keys: the canonical hash that determines the key group, and [`GroupTable`], which assigns ids to
+//! distinct keys.
 //!
-//! Invariant: the hash of a row is what `dataflow::key_group` lays down for its key columns, in their order, whatever
-//! their Arrow types.
+//! Invariant: a row's hash is the one that `dataflow::key_group` specifies for its key columns, in order,
+//! regardless of their Arrow types.
 
 mod byte_keys;
 mod group_table;
@@ -19,7 +20,7 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 pub use self::group_table::{GroupTable, NO_GROUP};
 use crate::integer_columns::widen;
 
-/// Hashes rows by some of their columns, as `dataflow::key_group` lays down.
+/// Hashes rows by their key columns, as `dataflow::key_group` specifies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HashKeys {
     /// Indices of the key columns.

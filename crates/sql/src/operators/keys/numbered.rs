@@ -1,6 +1,6 @@
-//! [`Numbered`]: keys of one kind with their ids, for whole batches.
+//! [`Numbered`] interns keys of one type, assigning ids to whole batches at a time.
 //!
-//! Invariant: a key keeps its id until it is removed; ids that are free again are given out first.
+//! Invariant: a key keeps its id until it is removed. Freed ids are reused first.
 
 use std::hash::{BuildHasher, Hash};
 
@@ -13,7 +13,7 @@ use streamkeeper_dataflow::spill::memory::vector_bytes;
 use super::NO_GROUP;
 use super::index::Index;
 
-/// Keys by id.
+/// Storage for keys, indexed by id.
 pub(super) trait Keys: Default {
     type Key<'a>: Copy + Hash;
 
@@ -68,7 +68,7 @@ impl<T: Copy + Default + Eq + Hash> Keys for Vec<T> {
     }
 }
 
-/// Gives out ids, those that are free again first.
+/// Allocates ids, reusing freed ones first.
 pub(super) struct NextId<'a> {
     pub(super) free: &'a mut Vec<u32>,
     pub(super) end: &'a mut u32,
@@ -83,7 +83,7 @@ impl NextId<'_> {
     }
 }
 
-/// See the module.
+/// Maps keys of one type to ids.
 #[derive(Debug)]
 pub(super) struct Numbered<K> {
     /// Also of ids that cannot be found here: those of keys with a NULL, and of keys that are hidden.

@@ -1,11 +1,12 @@
-//! Attempts in the order of `java.util.PriorityQueue`.
+//! A priority queue of partial matches that reproduces the order of `java.util.PriorityQueue`.
 //!
-//! Of matches that begin at the same row Flink gives the one that is first in such a queue. Which that is depends on how the queue moves its entries,
-//! so this one moves them alike.
+//! Among matches that start at the same row, Flink emits the one that comes first in such a queue. That
+//! depends on how the queue moves its entries, so this one moves them identically.
 
 use super::pattern::Partial;
 
-/// A binary heap by the first row. Its entries are seen in the order of its array.
+/// A binary heap of partial matches, ordered by their first row. Iteration follows the order of the backing
+/// array.
 #[derive(Debug, Clone, Default)]
 pub struct Attempts(Vec<Partial>);
 

@@ -1,10 +1,11 @@
-//! MATCH_RECOGNIZE: patterns in the rows of a partition, in the order of time.
+//! The MATCH_RECOGNIZE operator: finds patterns in the time-ordered rows of each partition.
 //!
-//! - [`pattern`]: the search itself, pure; [`attempts`]: the order in which attempts are seen
-//! - [`values`]: what conditions and measures read of a match; [`stored`]: what a checkpoint has
+//! - [`pattern`]: the NFA, without I/O; [`attempts`]: the queue of partial matches
+//! - [`values`]: evaluates conditions and measures on a match; [`stored`]: the checkpoint format
 //!
-//! Invariants: rows wait for the watermark, and are searched in their order; one that the watermark has passed is late. A row is kept while a match
-//! that could contain it may still be found.
+//! Invariants: rows are buffered until the watermark reaches them, and are matched in time order. A row that
+//! arrives after the watermark has passed it is late. A row is retained while it can still be part of a
+//! match.
 
 pub mod attempts;
 pub mod pattern;
@@ -38,14 +39,14 @@ use crate::plan::spec::SortKey;
 
 const ROWS: &str = "match-rows";
 const ATTEMPTS: &str = "match-attempts";
-const TIME: &str = "the time of MATCH_RECOGNIZE";
+const TIME: &str = "the time attribute of MATCH_RECOGNIZE";
 const OUTPUT_ROWS: usize = 8192;
-/// About what an attempt takes.
+/// Approximate size of a partial match.
 const ATTEMPT_BYTES: usize = 96;
-/// Each looks at every row.
+/// Maximum number of partial matches per partition. Each one is evaluated for every row.
 const MAX_ATTEMPTS: usize = 100_000;
 
-/// Which rows a variable accepts.
+/// The DEFINE condition of a pattern variable.
 #[derive(Clone)]
 pub enum Condition {
     /// All.
@@ -56,7 +57,7 @@ pub enum Condition {
     Computed(Computed),
 }
 
-/// What [`MatchRecognize`] does. Output: the partition columns, then the measures.
+/// Specification of a [`MatchRecognize`] operator. Output: the partition columns, then the measures.
 #[derive(Clone)]
 pub struct MatchSpec {
     /// Columns of the input.
@@ -81,10 +82,11 @@ pub struct MatchSpec {
     pub output: Vec<Field>,
 }
 
-/// Finds patterns.
+/// The MATCH_RECOGNIZE operator.
 pub type MatchRecognize = Keyed<Partitions>;
 
-/// A row that is searched: its time, its slot, and which variables with a condition on the row alone accept it.
+/// An input row: its time, its slot, and a bit mask of the variables whose single-row conditions it
+/// satisfies.
 #[derive(Debug, Clone, Copy)]
 struct Event {
     time: Timestamp,
@@ -92,7 +94,7 @@ struct Event {
     accepted: u64,
 }
 
-/// The rows of a partition that are still needed, by their numbers.
+/// The rows of a partition that are still needed, indexed by sequence number.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     first: u64,
@@ -122,10 +124,10 @@ impl Partition {
     }
 }
 
-/// An attempt that was added: its partition, and when its first row came.
+/// A restored partial match, with its partition and the time of its first row.
 type Attempt = (u32, Partial, Option<Timestamp>);
 
-/// What a [`MatchRecognize`] keeps, and does with it.
+/// State and logic of a [`MatchRecognize`].
 pub struct Partitions {
     schema: SchemaRef,
     clock: Option<Arc<dyn Clock>>,
@@ -199,7 +201,7 @@ impl Partitions {
                 Condition::Column(column) => {
                     let values = batch.column(*column).as_boolean_opt();
                     let values =
-                        values.ok_or_else(|| OperatorError::fatal("a condition of DEFINE is no BOOLEAN"))?;
+                        values.ok_or_else(|| OperatorError::fatal("a DEFINE condition is not BOOLEAN"))?;
                     for (accepted, value) in accepted.iter_mut().zip(values) {
                         *accepted |= if value == Some(true) { bit } else { 0 };
                     }
@@ -238,7 +240,8 @@ impl Partitions {
         let found = search.step(&self.graph, spec.skip, number, accepts)?;
         if search.size() > self.most_attempts {
             return Err(OperatorError::fatal(format!(
-                "MATCH_RECOGNIZE follows more than {} unfinished matches in one partition: give the pattern a WITHIN, or narrower conditions",
+                "MATCH_RECOGNIZE has more than {} partial matches in one partition: add a WITHIN \
+                 clause to the pattern, or use more selective conditions",
                 self.most_attempts
             )));
         }
@@ -257,7 +260,8 @@ impl Partitions {
             if rows.is_empty() || next == found.start {
                 let name = &self.spec.elements[variable].name;
                 return Err(OperatorError::fatal(format!(
-                    "AFTER MATCH SKIP TO {name}: a match has no row of {name} behind its first one, so that the search would not go on"
+                    "AFTER MATCH SKIP TO {name} failed: the match has no {name} row after its first \
+                     row, so matching cannot advance"
                 )));
             }
         }

@@ -1,16 +1,19 @@
-//! Patterns as Flink's CEP library compiles and runs them: states that take a row, or go on without one.
+//! Compiles patterns to an NFA and runs it, as Flink's CEP library does. A transition either consumes a row
+//! or proceeds without one.
 //!
-//! Pure: whoever drives a [`Graph`] says which rows a variable accepts. Since rows of a match follow each other without a gap and variables come
-//! in their order, a [`Partial`] match is its first row and how many rows each variable has.
+//! The module performs no I/O: the caller that drives a [`Graph`] reports which rows satisfy each variable.
+//! The rows of a match are contiguous and the variables occur in order, so a [`Partial`] match consists of
+//! its first row and a row count per variable.
 //!
-//! Invariant: of several matches the one that began first is given first, and not before all attempts that began earlier have failed.
+//! Invariant: among several matches, the one that started first is emitted first, and only after all partial
+//! matches that started earlier have failed.
 
 use std::ops::Range;
 
 use super::attempts::Attempts;
 pub use crate::plan::pattern::{Element, Skip};
 
-/// An attempt that has taken some rows, or a whole match.
+/// A partial or complete match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Partial {
     /// Which state it is in.
@@ -53,7 +56,7 @@ struct Edge {
 
 const FINAL: usize = 0;
 
-/// The states of a pattern.
+/// The NFA of a pattern.
 #[derive(Debug, Clone)]
 pub struct Graph {
     states: Vec<Vec<Edge>>,
@@ -181,10 +184,10 @@ fn holds<E>(
     Ok(true)
 }
 
-/// The number of the first row of an attempt that has none yet.
+/// The first-row number of a partial match that has no rows yet.
 pub const NO_ROW: u64 = u64::MAX;
 
-/// The search in the rows of one partition.
+/// The partial and complete matches of one partition.
 #[derive(Debug, Clone)]
 pub struct Search {
     /// Attempts that are going on; one of them has yet to begin.

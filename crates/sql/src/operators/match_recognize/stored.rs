@@ -1,4 +1,4 @@
-//! Attempts and rows as they are in a checkpoint.
+//! The checkpoint format of MATCH_RECOGNIZE's partial matches and rows.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::{Partition, Partitions};
 use crate::operators::join::key_types;
 
 pub(super) fn damaged() -> OperatorError {
-    OperatorError::fatal("the attempts of a MATCH_RECOGNIZE in the checkpoint are damaged")
+    OperatorError::fatal("the partial matches of MATCH_RECOGNIZE in the checkpoint are corrupt")
 }
 
 impl Partitions {

@@ -1,4 +1,4 @@
-//! What conditions and measures read of a match: values of its rows, and aggregates over them.
+//! Evaluates the references in DEFINE and MEASURES: values of matched rows, and aggregates over them.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::operators::join::row_store::{NO_ROW, RowStore};
 pub use crate::plan::pattern::{Read, Reference};
 use crate::plan::spec::AggregateCall;
 
-/// An expression over references, which are its columns.
+/// An expression whose input columns are references to a match.
 #[derive(Clone)]
 pub struct Computed {
     /// The expression.
@@ -25,7 +25,7 @@ pub struct Computed {
     pub reads: Vec<Reference>,
 }
 
-/// A match, or an attempt at one, in the rows of its partition.
+/// A partial or complete match, with the rows of its partition.
 pub(super) struct Found<'a> {
     pub(super) events: &'a Events,
     pub(super) rows: &'a Partial,
@@ -97,7 +97,7 @@ fn read(reference: &Reference, found: &[Found<'_>], store: &RowStore) -> Operato
             aggregates.grow(found.len());
             aggregates.update(found.len(), &groups, &batch)?;
             let results = aggregates.evaluate(&(0..found.len() as u32).collect::<Vec<_>>())?;
-            results.into_iter().next().ok_or_else(|| OperatorError::fatal("an aggregate gave no column"))
+            results.into_iter().next().ok_or_else(|| OperatorError::fatal("an aggregate returned no column"))
         }
         Read::Time(data_type) => {
             let times = TimestampMillisecondArray::from_iter_values(found.iter().map(|found| found.time));

@@ -1,9 +1,11 @@
-//! Makes a changelog of what a materialized table says of its keys.
+//! Converts the per-key updates from a materialized table into a changelog.
 //!
-//! It keeps the rows that it has given. So the table need not remember anything for a job that is away: it tells all rows again, between [`BEGIN`] and
-//! [`WHOLE`], and those that are not among them are taken back.
+//! The operator stores the rows that it has emitted, so the table needs no state for a disconnected
+//! subscriber. The table resends all rows between [`BEGIN`] and [`WHOLE`], and stored rows that are not among
+//! them are retracted.
 //!
-//! Invariant: the changes given so far add up to the rows that are kept. A row that is told again as it was is no change.
+//! Invariant: the emitted changelog materializes to the stored rows. A row that is resent unchanged produces
+//! no output.
 
 use std::sync::Arc;
 
@@ -27,9 +29,9 @@ use crate::operators::join::held::Held;
 use crate::operators::keyed::Keyed;
 use crate::operators::keys::key_columns;
 
-/// In the place of a count: all rows follow.
+/// Marker in the count column: a full snapshot follows.
 pub(super) const BEGIN: i64 = -1;
-/// All have come.
+/// Marker in the count column: the snapshot is complete.
 pub(super) const WHOLE: i64 = -2;
 
 /// A batch that says one of these.
@@ -41,7 +43,7 @@ pub(super) fn mark(schema: &SchemaRef, what: i64) -> OperatorResult<RecordBatch>
     Ok(RecordBatch::try_new(schema.clone(), columns)?)
 }
 
-/// Takes rows with their counts, of which no two in a batch have the same key.
+/// Operator that turns rows with counts into a changelog. Keys must be unique within a batch.
 pub(crate) struct Follow {
     columns: Vec<Field>,
     key: Vec<usize>,

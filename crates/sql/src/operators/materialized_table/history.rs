@@ -1,9 +1,10 @@
-//! What a shard remembers so that it can show the rows of the latest complete checkpoint while later ones are written. Pure.
+//! Row history that lets a shard serve the latest complete checkpoint while later ones are in progress.
+//! Performs no I/O.
 //!
-//! The rows of an epoch are those that are kept and were written in it or before, and those among the replaced ones that were. So a new key costs
-//! nothing here, and one that is written again and again a row for each epoch.
+//! The rows visible in an epoch are the current and the replaced rows that were written in or before it. A
+//! new key therefore costs nothing here, and a frequently updated key costs one row per epoch.
 //!
-//! Invariant: of each key at most one row is of the epoch that is shown, kept or replaced.
+//! Invariant: for each key, at most one row, current or replaced, is visible in the served epoch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -16,10 +17,11 @@ use streamkeeper_dataflow::element::CheckpointId;
 use super::rows::{Changed, Epoch, marks};
 use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 
-/// One checkpoint is in flight at a time; the others are savepoints, have failed, or are complete and will be told so in a moment.
+/// Maximum number of pending barriers. Only one checkpoint is in flight at a time; the others are savepoints,
+/// have failed, or are about to be confirmed.
 const MOST_PENDING: usize = 4;
 
-/// Of the keys that have changed. Whoever has not heard of those that go reads all rows again.
+/// Maximum size of the log of changed keys. A subscriber that misses evicted keys rereads all rows.
 const MOST_KEY_BYTES: usize = 64 << 20;
 
 /// The end of an epoch.
@@ -33,7 +35,7 @@ pub(super) struct Barrier {
     pub(super) is_final: bool,
 }
 
-/// Batches by the epoch in which they came, the oldest first.
+/// Batches with the epoch in which they arrived, oldest first.
 #[derive(Default)]
 struct Log {
     batches: VecDeque<(Epoch, RecordBatch)>,
@@ -56,14 +58,14 @@ impl Log {
     }
 }
 
-/// Where the replaced rows of the epoch that is shown are, in the first so many batches. It is made when somebody asks.
+/// Locates the replaced rows of the served epoch in a prefix of the log. It is built on demand.
 struct Index {
     keys: GroupTable,
     places: Vec<(usize, usize)>,
     batches: usize,
 }
 
-/// See the module.
+/// The replaced rows and changed keys of a shard, by epoch.
 #[derive(Default)]
 pub(super) struct History {
     shown: Option<Barrier>,

@@ -1,4 +1,5 @@
-//! The last operator of a materialized table's job: it keeps the rows of its changelog, and serves them.
+//! The final operator of a materialized table's job: applies the changelog to the table's state, and serves
+//! the rows to readers.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,7 +23,7 @@ use super::shard::{Kept, Readable, Shard};
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::operators::keyed::Keyed;
 
-/// See the module.
+/// Operator that maintains and serves one shard of a materialized table.
 pub(crate) struct Keep {
     shape: Shape,
     /// Of rows with their counts.

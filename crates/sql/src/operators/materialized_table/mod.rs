@@ -1,8 +1,10 @@
-//! Materialized tables: the rows of a query as keyed state that others can read, and the ways to read it.
+//! Materialized tables: the result of a query, stored as queryable keyed state, and the ways to read it.
 //!
-//! - [`rows`]: a row for each key, in memory or on disk; [`history`]: what they were at the latest complete checkpoint (pure)
-//! - [`shard`]: both behind a lock, as readers ask them; [`keep`]: the operator that fills them
-//! - [`reader`]: all shards as one table, and what a lookup join asks; [`source`]: a job reads it; [`follow`]: and makes a changelog of that
+//! - [`rows`]: one row per key, in memory or on disk; [`history`]: the rows as of the latest complete
+//!   checkpoint (no I/O)
+//! - [`shard`]: both under a lock, shared with readers; [`keep`]: the operator that writes them
+//! - [`reader`]: reads all shards as one table, also for lookup joins; [`source`]: the source for jobs;
+//!   [`follow`]: turns its output into a changelog
 
 mod follow;
 mod history;
@@ -21,7 +23,7 @@ pub use self::reader::Reader;
 pub(crate) use self::source::{Reads, TableSource};
 pub use crate::catalog::materialized::Shape;
 
-/// Rows of a batch that is given to others.
+/// Number of rows per batch that is sent to readers.
 const BATCH_ROWS: usize = 8192;
 
 impl Shape {

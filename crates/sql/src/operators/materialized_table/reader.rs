@@ -1,6 +1,7 @@
-//! All shards of a table as one, wherever they are and while they move.
+//! Reads all shards of a materialized table as one table, wherever they run and while they move.
 //!
-//! Invariants: all rows of a scan are of one checkpoint. What goes wrong before the first row is tried again; after it, the scan fails.
+//! Invariants: all rows of a scan come from the same checkpoint. A failure before the first row is retried; a
+//! later one fails the scan.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,10 +23,10 @@ use crate::batch_size::{self, row_bytes, widest_row};
 use crate::gather::take_rows;
 use crate::operators::keys::{GroupTable, hash_columns};
 
-/// How long a reader waits for a table whose job is being started, restored or moved.
+/// How long a reader waits for a table whose job is starting, restoring or moving.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Between two tries, at first and at most.
+/// Initial and maximum delay between retries.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
 
 /// Reads some columns of a materialized table.
@@ -36,10 +37,10 @@ pub struct Reader {
     keys: SchemaRef,
 }
 
-/// By shard.
+/// The responses, one per shard.
 type Answers = Vec<Box<dyn Answer>>;
 
-/// Whether the rows are still wanted.
+/// Returns whether the caller still wants the rows.
 pub(super) type GoesOn<'a> = &'a (dyn Fn() -> bool + Sync);
 
 fn unfit(error: impl ToString) -> Trouble {
@@ -136,7 +137,7 @@ impl Reader {
             match answers.iter().all(|(head, _)| head.version == answers[0].0.version) {
                 true => Ok(answers.into_iter().map(|(_, answer)| answer).collect()),
                 // Those that are behind hear of the checkpoint with the next question.
-                false => Err(Trouble::Passing("its subtasks show different checkpoints".into())),
+                false => Err(Trouble::Passing("its subtasks are serving different checkpoints".into())),
             }
         });
         let give = |_, piece| match piece {
@@ -180,7 +181,7 @@ pub(super) fn read_all(
         for (shard, answer) in answers {
             let thread = std::thread::Builder::new().name("table-reader".into());
             if let Err(error) = thread.spawn_scoped(scope, move || read(shard, answer)) {
-                let _ = ended.set(Err(Trouble::Passing(format!("the system gives no thread: {error}"))));
+                let _ = ended.set(Err(Trouble::Passing(format!("cannot start a thread: {error}"))));
             }
         }
         own.into_iter().for_each(|(shard, answer)| read(shard, answer));
@@ -243,7 +244,7 @@ pub(super) fn repeated(
     Ok(true)
 }
 
-/// A table that a lookup join asks.
+/// A materialized table as the right input of a lookup join.
 #[derive(Clone)]
 pub(crate) struct LookedUp {
     pub(crate) reader: Reader,
@@ -253,7 +254,7 @@ pub(crate) struct LookedUp {
 
 impl LookupSource for LookedUp {
     fn follow(&self, _context: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
-        Err(OperatorError::fatal("a materialized table is looked up by its key"))
+        Err(OperatorError::fatal("a materialized table can only be looked up by its key"))
     }
 
     fn ask(&self, _keys: &[usize]) -> Option<(Box<dyn AskedTable>, Cache)> {

@@ -1,6 +1,8 @@
-//! A row for each key, with how often it is there and in which epoch it was written. An epoch is the time between two barriers.
+//! The state of a materialized table: one row per key, with its multiplicity and the epoch in which it was
+//! written. An epoch is the period between two barriers.
 //!
-//! Invariant: what was restored is of epoch 0, whatever the checkpoint says, since each attempt counts its own.
+//! Invariant: restored rows belong to epoch 0, whatever the checkpoint stores, because each execution attempt
+//! numbers its own epochs.
 
 use std::sync::Arc;
 
@@ -21,7 +23,7 @@ use crate::operators::keys::{GroupTable, NO_GROUP, key_columns};
 
 const ROWS: &str = "table-rows";
 
-/// Counted from 1.
+/// The number of a period between two barriers, starting at 1.
 pub(super) type Epoch = i32;
 
 /// Some columns, and how often each row is there.
@@ -35,7 +37,7 @@ pub(super) fn marks(rows: &RecordBatch) -> (&Int64Array, &Int32Array) {
     (rows.column(epochs - 1).as_primitive(), rows.column(epochs).as_primitive())
 }
 
-/// What a batch has done to keys that had not been written in this epoch.
+/// The replaced rows and the keys that a batch wrote for the first time in this epoch.
 pub(super) struct Changed {
     /// The rows that they had, as these were kept.
     pub(super) replaced: RecordBatch,
@@ -43,7 +45,8 @@ pub(super) struct Changed {
     pub(super) keys: RecordBatch,
 }
 
-/// Takes batches of rows with [counts](counted). A row with a count of 0 is none.
+/// The rows of a table, updated by batches of rows with [counts](counted). A count of 0 means that the row is
+/// absent.
 pub(super) struct Rows {
     /// With count and epoch.
     columns: Vec<Field>,
@@ -63,7 +66,7 @@ pub(super) struct Rows {
     pub(super) changed: Option<Changed>,
 }
 
-/// All rows as they were at a moment.
+/// A point-in-time snapshot of all rows.
 pub(super) struct Snapshot {
     in_memory: Vec<CapturedChunk>,
     on_disk: Option<Parts<RecordBatch>>,

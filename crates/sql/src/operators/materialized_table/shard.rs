@@ -1,9 +1,10 @@
-//! The rows of a subtask, between its task and those who read them.
+//! One subtask's shard of a materialized table, shared between the task and its readers.
 //!
-//! Readers work on their own threads. They hold the lock to find keys or to take a snapshot, never while they wait for anybody, so that a slow one
-//! does not hold up the stream.
+//! Readers run on their own threads. They hold the lock only to look up keys or to take a snapshot, never
+//! while waiting, so a slow reader cannot block the stream.
 //!
-//! Invariant: rows that were left half changed, by whomever, are neither read nor written to a checkpoint: the task fails.
+//! Invariant: if any thread leaves the rows partially updated, they are neither read nor checkpointed, and
+//! the task fails.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -21,19 +22,19 @@ use super::rows::{Epoch, Rows, Snapshot, marks};
 use super::{BATCH_ROWS, Shape};
 use crate::operators::keyed::Keyed;
 
-/// Each keeps rows in memory that the table may have replaced since.
+/// Maximum number of concurrent snapshots. Each pins rows in memory that the table may have replaced since.
 const MOST_SNAPSHOTS: usize = 256;
 
-/// A follower hears after so long that nothing has changed.
+/// How often a subscriber gets a heartbeat while the table is unchanged.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// What is behind the lock.
+/// The state that the shard's lock protects.
 pub(super) struct Kept {
     pub(super) rows: Keyed<Rows>,
     pub(super) history: History,
 }
 
-/// See the module.
+/// One subtask's part of a materialized table.
 pub(super) struct Shard {
     /// All columns, as readers name them.
     columns: Wanted,
@@ -86,7 +87,7 @@ impl Shard {
 
     /// The subtask ends: its memory is free at once, whoever still has the shard.
     pub(super) fn close(&self) {
-        let closed = Err(OperatorError::recoverable("its job is being restarted, or has ended"));
+        let closed = Err(OperatorError::recoverable("its job is restarting or has terminated"));
         let rows = std::mem::replace(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner), closed);
         self.tell_followers();
         drop(rows);
@@ -105,7 +106,7 @@ impl Shard {
             Trouble::Unfit(format!("it has been altered, and {what}: run the statement again"))
         };
         if !wanted.key.is_empty() && wanted.key != *key {
-            return Err(other(format!("its key is not ({}) any more", wanted.key.join(", "))));
+            return Err(other(format!("its key is no longer ({})", wanted.key.join(", "))));
         }
         let position = |name: &String| {
             columns.iter().position(|own| own == name).ok_or_else(|| other(format!("has no column {name}")))
@@ -153,7 +154,7 @@ impl Shard {
     }
 }
 
-/// A shard as readers have it.
+/// The readers' handle to a shard.
 pub(super) struct Readable(pub(super) Arc<Shard>);
 
 impl queryable::Shard for Readable {
@@ -163,7 +164,7 @@ impl queryable::Shard for Readable {
             && shard.snapshots.load(Ordering::Relaxed) >= MOST_SNAPSHOTS
         {
             return Err(Trouble::Passing(format!(
-                "{MOST_SNAPSHOTS} queries and jobs are reading all of it, which is the limit"
+                "the limit of {MOST_SNAPSHOTS} concurrent full scans by queries and jobs has been reached"
             )));
         }
         let answer = shard.with(|kept| {
@@ -226,7 +227,11 @@ impl queryable::Answer for Answer {
                 let mut has_enough = false;
                 let read = scan.read(&mut |piece| {
                     has_enough = !each(piece);
-                    if has_enough { Err(OperatorError::fatal("nobody wants more rows")) } else { Ok(()) }
+                    if has_enough {
+                        Err(OperatorError::fatal("the reader needs no more rows"))
+                    } else {
+                        Ok(())
+                    }
                 });
                 if has_enough { Ok(()) } else { read.map_err(restarts) }
             }
@@ -234,7 +239,7 @@ impl queryable::Answer for Answer {
     }
 }
 
-/// All rows of an epoch.
+/// A scan of all rows of one epoch.
 struct Scan {
     shard: Arc<Shard>,
     columns: Vec<usize>,
@@ -273,7 +278,8 @@ impl Scan {
         loop {
             each(Piece::Whole)?;
             let before = *shown.lock().unwrap_or_else(PoisonError::into_inner);
-            let behind = || OperatorError::recoverable("more of it has changed than is remembered");
+            let behind =
+                || OperatorError::recoverable("the reader has fallen behind the retained change history");
             for keys in shard.with(|kept| Ok(kept.history.news(follower)))?.ok_or_else(behind)? {
                 each(Piece::Rows(shard.with(|kept| shard.look_up(kept, &keys, &self.columns))?))?;
             }

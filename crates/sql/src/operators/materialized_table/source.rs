@@ -1,7 +1,8 @@
-//! A materialized table as a source of one subtask. Threads of its own wait for the shards, so that the task never does.
+//! A source with parallelism 1 that reads a materialized table. Background threads wait for the shards, so
+//! the task never blocks.
 //!
-//! Invariant: there is no position to go on from. Who follows a table reads all of it again after each break, and [`follow`](super::follow) finds out what
-//! has changed; one moment of it cannot be had a second time.
+//! Invariant: the source has no offset to resume from. After any interruption, a changelog reader rereads the
+//! whole table, and [`follow`](super::follow) computes the differences. A snapshot read cannot be repeated.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,16 +23,16 @@ use super::follow::{BEGIN, WHOLE, mark};
 use super::reader::{Reader, read_all};
 use crate::operators::one_split::one_split;
 
-/// Batches that wait for the task.
+/// Maximum number of batches that are queued for the task.
 const WAITING: usize = 4;
 
-/// Before a table that is away is looked for again.
+/// Delay before an unavailable table is tried again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The task is woken; this is for nothing but safety.
+/// Fallback polling interval. Normally the reader threads wake the task.
 const LOOK_MS: Timestamp = 1_000;
 
-/// What is read of a table.
+/// What the source reads: all rows, specific keys, or the changelog.
 #[derive(Debug, Clone)]
 pub(crate) enum Reads {
     /// Its rows at one moment.
@@ -42,7 +43,7 @@ pub(crate) enum Reads {
     Changes(SchemaRef),
 }
 
-/// See the module.
+/// A source that reads a materialized table.
 #[derive(Debug, Clone)]
 pub(crate) struct TableSource {
     pub(crate) reader: Reader,
@@ -67,10 +68,10 @@ impl Source<RecordBatch> for TableSource {
     }
 }
 
-/// Rows, or their end.
+/// A batch of rows, or the end of the input.
 type Message = OperatorResult<Option<RecordBatch>>;
 
-/// The end of the threads that read.
+/// The reader threads' end of the channel to the task.
 struct Feed {
     to: SyncSender<Message>,
     task: Arc<Signal>,
@@ -107,7 +108,10 @@ impl Feed {
                 Err(trouble @ Trouble::Unfit(_)) => return Err(reader.failure(&trouble)),
                 Err(trouble) => {
                     if self.goes_on() {
-                        notice::warn(format_args!("{}. The job waits for it", reader.failure(&trouble)));
+                        notice::warn(format_args!(
+                            "{}. The job waits until the table is available",
+                            reader.failure(&trouble)
+                        ));
                     }
                     std::thread::sleep(PAUSE);
                     continue;
@@ -129,7 +133,7 @@ impl Feed {
                 }
             });
             if let Err(trouble) = followed {
-                tracing::info!("{}; it is read again", reader.failure(&trouble));
+                tracing::info!("{}; reading it again", reader.failure(&trouble));
             }
         }
         Ok(())
@@ -159,7 +163,8 @@ impl SourceReader<RecordBatch> for TableReader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         if !split.payload.is_empty() {
             return Err(OperatorError::fatal(format!(
-                "materialized table `{}` was being read as it was at one moment, which is gone: begin the job anew",
+                "cannot resume the snapshot read of materialized table `{}`: the snapshot no longer \
+                 exists; start the job again from scratch",
                 self.source.reader.name()
             )));
         }

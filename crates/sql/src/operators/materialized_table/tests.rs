@@ -1,4 +1,5 @@
-//! Random changes, checkpoints and restores beside a model: readers see the latest complete checkpoint, and nothing else.
+//! Randomized tests of changes, checkpoints and restores against a reference model: readers must see exactly
+//! the latest complete checkpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

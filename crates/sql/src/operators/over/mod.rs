@@ -1,11 +1,11 @@
-//! OVER: each row with aggregates of the rows around it.
+//! OVER aggregation: appends to each row aggregates over a frame of neighboring rows.
 //!
-//! - [`timed`]: rows in the order of time, each given once when its time has come
-//! - [`sorted`]: rows in the order of any column, updated when others come before them
-//! - [`whole`]: partitions of which all rows are there; [`partitions`]: its functions
+//! - [`timed`]: ordered by a time attribute; each row is emitted once, when its time is reached
+//! - [`sorted`]: ordered by any column; results are updated when earlier rows arrive
+//! - [`whole`]: batch mode, on complete partitions; [`partitions`]: its window functions
 //!
-//! As in Flink, RANK and DENSE_RANK count the rows up to the last that is equal, so that all numbers here are counts: of a frame of ROWS for
-//! ROW_NUMBER, of RANGE for the others.
+//! As in Flink, RANK and DENSE_RANK count the rows up to the last peer. All ranking functions here are
+//! therefore counts: over a ROWS frame for ROW_NUMBER, and over a RANGE frame for the others.
 
 mod partitions;
 pub mod sorted;
@@ -16,7 +16,7 @@ use streamkeeper_types::schema::Field;
 
 use crate::plan::spec::{AggregateCall, Frame, SortKey};
 
-/// What an OVER aggregation does. Output: the columns of the input, then the aggregates.
+/// Specification of an OVER aggregation. Output: the input columns, then the aggregates.
 #[derive(Debug, Clone)]
 pub struct OverSpec {
     /// Columns of the input.

@@ -19,7 +19,7 @@ use crate::operators::external_sort::{encode_keys, grouped_by};
 use crate::operators::join::millis;
 use crate::plan::spec::{AggregateCall, AggregateFunction as F, Bound, SortKey};
 
-/// Complete partitions, one after the other and each in its order.
+/// Consecutive complete partitions, each sorted.
 pub(super) struct SortedPartitions<'a> {
     spec: &'a OverSpec,
     order: &'a [SortKey],
@@ -120,17 +120,20 @@ impl<'a> SortedPartitions<'a> {
     /// What rows are ordered by, as numbers that grow with the order; NULL is near nothing but itself.
     fn distances(&self) -> OperatorResult<Vec<Option<i64>>> {
         let [key] = self.order else {
-            return Err(OperatorError::fatal("RANGE with a distance needs one column in ORDER BY"));
+            return Err(OperatorError::fatal("RANGE with an offset requires exactly one ORDER BY column"));
         };
         let column = self.column(key.column)?;
         let values: Vec<i64> = match column.data_type() {
-            ArrowType::Timestamp(..) if column.null_count() == 0 => millis(&column, "the order of OVER")?,
+            ArrowType::Timestamp(..) if column.null_count() == 0 => {
+                millis(&column, "the ORDER BY column of the OVER window")?
+            }
             ArrowType::Date32 => widen(&column)
                 .map(|days| days.iter().map(|day| day * 86_400_000).collect())
                 .unwrap_or_default(),
             other => widen(&column).map(std::borrow::Cow::into_owned).ok_or_else(|| {
                 OperatorError::fatal(format!(
-                    "RANGE with a distance over {other} is not supported; cast it to BIGINT"
+                    "RANGE with an offset is not supported for ORDER BY type {other}; cast the \
+                     column to BIGINT"
                 ))
             })?,
         };
@@ -186,8 +189,8 @@ impl<'a> SortedPartitions<'a> {
                 let shares = self.column(call.args[0])?;
                 let shares = widen(&shares).and_then(|shares| shares.first().copied()).unwrap_or(0);
                 let shares = usize::try_from(shares).ok().filter(|shares| *shares > 0);
-                let shares =
-                    shares.ok_or_else(|| OperatorError::fatal("NTILE needs a positive number of shares"))?;
+                let shares = shares
+                    .ok_or_else(|| OperatorError::fatal("NTILE requires a positive number of buckets"))?;
                 let number = by_partition(&|partition, row| {
                     let (least, larger, at) =
                         (partition.len() / shares, partition.len() % shares, row - partition.start);

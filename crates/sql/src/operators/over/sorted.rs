@@ -1,7 +1,8 @@
-//! OVER in the order of a column that is no time: a row that comes between others changes the results of those behind it.
+//! OVER aggregation ordered by a non-time column. A row that is inserted between others updates the results
+//! of all rows after it.
 //!
-//! Invariant: the changes so far add up to the rows that are there, each with the aggregates of the rows up to it. Rows that came together change
-//! each result once.
+//! Invariant: the emitted changelog materializes to the current rows, each with the aggregates over the rows
+//! up to it. A batch updates each result at most once.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -29,18 +30,18 @@ use crate::plan::spec::{AggregateCall, SortKey};
 
 const ROWS: &str = "over-sorted";
 const OUTPUT_ROWS: usize = 8192;
-/// Rows that come later than those of a checkpoint, which are numbered from 0, have numbers from here on.
+/// First sequence number for newly arriving rows. Restored rows are numbered from 0.
 const FIRST_ARRIVAL: i64 = 1 << 32;
-/// About what a row takes in its tree, with the bytes that it is ordered by.
+/// Approximate size of a row's tree entry, including its sort key.
 const PLACE_BYTES: usize = 128;
 
-/// Keeps aggregates of all rows up to each row.
+/// Operator that maintains running aggregates in the order of a non-time column.
 pub type SortedOver = Keyed<Partitions>;
 
-/// Where a row stands: what it is ordered by, and its number among equal ones.
+/// A row's position: its sort key, and a sequence number that breaks ties.
 type Place = (Box<[u8]>, i64);
 
-/// What a [`SortedOver`] keeps, and does with it.
+/// State and logic of a [`SortedOver`].
 pub struct Partitions {
     schema: SchemaRef,
     order: SortKey,
@@ -222,7 +223,8 @@ impl Results {
     }
 }
 
-/// What was, and what is: a row of the output with its kind, and the place of its result in one of both.
+/// Buffered output changes: the kind and slot of each row, and the index of its result among the old or the
+/// new results.
 #[derive(Default)]
 struct Pending {
     kinds: Vec<i8>,

@@ -1,8 +1,10 @@
-//! OVER in the order of time: event time, whose rows wait for the watermark, or the order of arrival.
+//! OVER aggregation ordered by event time, in which rows wait for the watermark, or by processing time
+//! (arrival order).
 //!
-//! Invariants: each row is given once, and within its partition in the order of time. What is late is so by the same rule as in Flink: where the
-//! frame begins with the partition, a row that the watermark has passed; else one that is not after the last row that was given. A partition whose
-//! last row has been out of every frame for a while is forgotten, and with it what was given.
+//! Invariants: each row is emitted once, in time order within its partition. Lateness follows Flink's rules:
+//! with an unbounded frame, a row is late if the watermark has passed it; otherwise it is late if it is not
+//! after the last emitted row. A partition whose last row has been outside every frame for some time is
+//! evicted, including its record of emitted rows.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -30,13 +32,13 @@ use crate::plan::spec::Bound;
 const ROWS: &str = "over-rows";
 const RESULTS: &str = "over-accumulators";
 const OUTPUT_ROWS: usize = 8192;
-/// About what the place of a row takes that waits or is in a frame.
+/// Approximate size of the entry for a row that is buffered or in a frame.
 const PLACE_BYTES: usize = 32;
 
-/// Gives each row with aggregates of those before it.
+/// Operator that emits each row with aggregates over the preceding rows, in time order.
 pub type TimedOver = Keyed<Frames>;
 
-/// How far back a frame goes.
+/// How far back a frame extends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reach {
     /// To the first row. `equals`: rows of the same time are in one frame.
@@ -47,7 +49,7 @@ enum Reach {
     Time(i64),
 }
 
-/// What a [`TimedOver`] keeps, and does with it.
+/// State and logic of a [`TimedOver`].
 pub struct Frames {
     spec: OverSpec,
     schema: SchemaRef,
@@ -73,7 +75,7 @@ pub struct Frames {
     watermark: Timestamp,
 }
 
-/// The rows of one partition that may be in a frame again.
+/// The rows of one partition that can still be part of a frame.
 #[derive(Debug, Clone)]
 struct Held {
     rows: VecDeque<(Timestamp, u32)>,
@@ -87,7 +89,7 @@ impl Default for Held {
     }
 }
 
-/// Rows that enter and leave frames, one after the other, and which of them are given.
+/// The sequence of rows that enter and leave frames, and which of them are emitted.
 #[derive(Default)]
 struct Turn {
     slots: Vec<u32>,
@@ -183,7 +185,7 @@ impl Frames {
 
     /// Takes in rows; the answer is how many were late.
     fn hold(&mut self, mut batch: RecordBatch, time: usize, used: &mut Used) -> OperatorResult<u64> {
-        let mut times = millis(batch.column(time), "the time that OVER is ordered by")?;
+        let mut times = millis(batch.column(time), "the time attribute of the OVER window")?;
         let mut keys = self.keys_of(&batch)?;
         used.touch(0, &keys);
         let is_late = |(time, key): (&Timestamp, &u32)| match self.reach {
@@ -435,7 +437,7 @@ impl ByKey for Frames {
         }
         let (rows, numbers) = split_extra(&rows)?;
         let times = match self.time {
-            Some(time) => millis(rows.column(time), "the time that OVER is ordered by")?,
+            Some(time) => millis(rows.column(time), "the time attribute of the OVER window")?,
             None => vec![0; rows.num_rows()],
         };
         let keys = self.keys_of(&rows)?;

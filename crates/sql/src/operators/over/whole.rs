@@ -1,9 +1,10 @@
-//! OVER in batch mode: all rows of a partition are there, so that a frame may end behind the current row and any order will do.
+//! OVER aggregation in batch mode. Partitions are complete, so frames can extend past the current row, and
+//! any ordering is allowed.
 //!
-//! The input is sorted externally by partition and order, and then evaluated a few partitions at a time. So only
+//! The input is sorted externally by partition and order, and then evaluated a few partitions at a time. Only
 //! the largest partition has to fit in memory.
 //!
-//! Invariant: rows are emitted when the input has ended, by partition and in its order.
+//! Invariant: rows are emitted at the end of the input, by partition and in sort order.
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::SchemaRef;
@@ -35,7 +36,7 @@ const EVALUATION_BYTES_PER_ROW: usize = 96;
 /// running and final results.
 const ARGUMENT_COPIES: usize = 5;
 
-/// Aggregates rows over those around them once all are there.
+/// The OVER aggregation operator for batch mode.
 pub struct WholeOver {
     spec: OverSpec,
     order: Vec<SortKey>,
@@ -83,7 +84,7 @@ struct Evaluator<'a> {
     last_key: Vec<u8>,
 }
 
-/// Sorted rows whose last partition may go on.
+/// Sorted rows whose last partition may be incomplete.
 #[derive(Default)]
 struct Pending {
     batches: Vec<RecordBatch>,

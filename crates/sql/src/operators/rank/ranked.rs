@@ -1,12 +1,13 @@
-//! Rows in their order, one collection for each partition: most have a single row, which needs neither a tree nor an allocation.
+//! The sorted rows of one Top-N partition. Most partitions have a single row, which is stored inline, without
+//! a tree or an allocation.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
-/// Where a row stands: what it is ordered by, and its number among equal ones.
+/// A row's position: its sort key, and a sequence number that breaks ties.
 pub(super) type Place = (Order, i64);
 
-/// What a row is ordered by, as bytes that compare like it.
+/// A row's sort key, as order-preserving bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Order {
     /// That of one or two numbers or times.
@@ -14,7 +15,7 @@ pub(super) enum Order {
     Long(Box<[u8]>),
 }
 
-/// As much as the other variant leaves room for.
+/// Maximum length of an inline sort key: as much as fits without enlarging the enum.
 const SHORT: usize = 22;
 
 impl From<&[u8]> for Order {
@@ -53,7 +54,7 @@ impl Ord for Order {
     }
 }
 
-/// A row that is kept.
+/// A stored row: its slot and its content hash.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kept {
     pub(super) slot: u32,
@@ -61,7 +62,7 @@ pub(super) struct Kept {
     pub(super) content: Content,
 }
 
-/// 128 bits, without the alignment of a `u128`, which would make each partition larger.
+/// A 128-bit content hash, without the alignment of `u128`, which would enlarge each partition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Content([u64; 2]);
 
@@ -71,10 +72,10 @@ impl From<u128> for Content {
     }
 }
 
-/// About what a row takes in a tree.
+/// Approximate size of a row's tree entry.
 pub(super) const TREE_BYTES: usize = size_of::<(Place, Kept)>() * 3 / 2;
 
-/// Rows by their places.
+/// Rows ordered by their position.
 #[derive(Debug, Default)]
 pub(super) enum Ranked {
     #[default]

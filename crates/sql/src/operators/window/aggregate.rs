@@ -1,4 +1,4 @@
-//! The operator of `GROUP BY` keys and window.
+//! The window aggregation operator: `GROUP BY` keys and a window.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::element::CheckpointId;

@@ -1,7 +1,7 @@
-//! Slices and windows of a time.
+//! Assigns timestamps to slices and windows.
 //!
-//! Invariant: a window is a whole number of slices, and a time before 1970 lies in its window as any other does.
-//! Times are milliseconds of the local clock; [`LocalClock`] goes from and to the event time.
+//! Invariant: a window consists of a whole number of slices, and times before 1970 are assigned like any
+//! other. Times are local milliseconds; [`LocalClock`] converts to and from event time.
 
 use arrow::array::{Array, ArrayRef};
 use streamkeeper_dataflow::time::Timestamp;
@@ -11,7 +11,7 @@ use crate::operators::join::millis;
 use crate::plan::spec::WindowKind;
 use crate::zone::Zone;
 
-/// TUMBLE, HOP or CUMULATE as slices.
+/// Divides TUMBLE, HOP or CUMULATE windows into slices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Slices {
     /// Length of a slice, and distance between the ends of windows.
@@ -50,7 +50,7 @@ impl Slices {
         };
         if step_ms <= 0 || size_ms <= 0 {
             return Err(OperatorError::fatal(format!(
-                "a window of {size_ms} ms every {step_ms} ms has no rows"
+                "invalid window of {size_ms} ms every {step_ms} ms: both must be positive"
             )));
         }
         Ok(Self { step_ms, size_ms, offset_ms, cumulate })
@@ -82,7 +82,7 @@ impl Slices {
     }
 }
 
-/// Goes between event time and the clock that windows are computed on.
+/// Converts between event time and the local time in which windows are computed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LocalClock {
     zone: Option<Zone>,

@@ -1,10 +1,10 @@
-//! Windows over event time.
+//! Event-time window operators.
 //!
-//! - [`assign`]: which slice and which windows a time is in; pure arithmetic
+//! - [`assign`]: assigns timestamps to slices and windows
 //! - [`pane`]: the groups of one slice or window
-//! - [`WindowAggregate`]: `GROUP BY` keys and window, by slices ([`sliced`]) or sessions ([`session`])
-//! - [`LocalWindowAggregate`]: the first of two phases, before the exchange
-//! - [`WindowTableFunction`]: `TUMBLE`, `HOP`, `CUMULATE`, `SESSION` ([`session_rows`]) as table functions
+//! - [`WindowAggregate`]: `GROUP BY` keys and a window, using slices ([`sliced`]) or sessions ([`session`])
+//! - [`LocalWindowAggregate`]: the local phase of two-phase aggregation, before the shuffle
+//! - [`WindowTableFunction`]: `TUMBLE`, `HOP`, `CUMULATE` and `SESSION` ([`session_rows`]) as table functions
 
 mod aggregate;
 mod assign;

@@ -1,4 +1,4 @@
-//! The groups of one slice or window, dropped as a whole.
+//! A pane: the aggregation state of all groups in one slice or window, which is dropped as a whole.
 
 use std::sync::Arc;
 
@@ -20,15 +20,16 @@ use crate::operators::keyed::{ByKey, Declared, Name, Used};
 use crate::operators::keys::{GroupTable, key_columns};
 use crate::plan::spec::{AggregateCall, WindowAggregateSpec, WindowProperty};
 
-/// What the operator keeps.
+/// Name of the operator's state.
 pub(super) const STATE: &str = "window-aggs";
-/// So many columns of the state name the pane.
+/// Number of state columns that identify the pane.
 pub(super) const NAMES: usize = 3;
 
-/// Rows of a batch that is emitted.
+/// Number of rows per output batch.
 pub(crate) const OUTPUT_ROWS: usize = 8192;
 
-/// What all panes of an operator have in common. Indices refer to the columns that the operator keeps.
+/// The configuration that all panes of an operator share. Indices refer to the columns that the operator
+/// retains.
 pub(crate) struct PaneKind {
     /// The columns of the input that are needed at all.
     pub(crate) needed: Vec<usize>,
@@ -166,7 +167,7 @@ pub(crate) struct Pane {
     aggregates: Aggregates,
 }
 
-/// The inputs of a [`Pane`]: rows of the needed columns, and groups as rows of state.
+/// The inputs of a [`Pane`]: raw rows with the needed columns, and partially aggregated groups as state rows.
 pub(super) const ROWS: usize = 0;
 pub(super) const GROUPS: usize = 1;
 

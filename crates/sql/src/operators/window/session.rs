@@ -1,6 +1,7 @@
-//! Session windows: [`SessionSet`] keeps which sessions are open, [`Sessions`] aggregates them.
+//! Session windows: [`SessionSet`] tracks the open sessions, and [`Sessions`] aggregates them.
 //!
-//! Invariant: open sessions of a key neither overlap nor touch; a row that does either with several makes them one.
+//! Invariant: the open sessions of a key neither overlap nor touch. A row that overlaps or touches several
+//! sessions merges them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,10 +25,10 @@ use crate::operators::keys::{GroupTable, key_columns};
 use crate::plan::spec::WindowAggregateSpec;
 
 const STATE: &str = "session-aggs";
-/// About what an open session takes, by its key and by its end.
+/// Approximate size of an open session's entries in the key index and the end-time index.
 const SESSION_BYTES: usize = 64;
 
-/// An open session `[start, end)` and where what belongs to it is kept.
+/// An open session `[start, end)`, and the slot of its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Session {
     pub(super) start: i64,

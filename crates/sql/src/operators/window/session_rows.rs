@@ -25,7 +25,7 @@ use crate::plan::spec::WindowTableFunctionSpec;
 
 const STATE: &str = "session-rows";
 
-/// About what a row takes in the list of its session, which has spare capacity.
+/// Approximate size of a row's entry in its session's list, including spare capacity.
 const MEMBER_BYTES: usize = 16;
 
 /// The rows of open sessions.

@@ -1,7 +1,8 @@
-//! Aggregation by slices: a row is aggregated once, and slices are merged when a window fires.
+//! Window aggregation by slicing: each row is aggregated into one slice, and slices are merged when a window
+//! fires.
 //!
-//! Invariant: a slice is kept until its last window has fired, and no window fires twice: the ends of fired windows
-//! are those whose time the watermark has reached.
+//! Invariant: a slice is retained until its last window has fired. No window fires twice: the fired windows
+//! are exactly those whose end the watermark has reached.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ const SLICE: i64 = 0;
 const RUNNING: i64 = 1;
 const WINDOW: i64 = 2;
 
-/// How the rows tell their windows.
+/// How rows are assigned to windows.
 enum Assigner {
     Time { slices: Slices, clock: LocalClock, name: String },
     Attached,
@@ -137,7 +138,7 @@ impl Sliced {
         for (name, mut rows) in by_pane(rows) {
             if !(SLICE..=WINDOW).contains(&name[0]) {
                 let kind = name[0];
-                return Err(OperatorError::fatal(format!("a pane of unknown kind {kind} in the state")));
+                return Err(OperatorError::fatal(format!("corrupt window state: unknown pane kind {kind}")));
             }
             let fires_at =
                 if watermarks.is_empty() { Timestamp::MAX } else { self.fires_at(self.last_end(name)) };
@@ -191,8 +192,9 @@ impl Sliced {
                 let column = |array: &ArrayRef| {
                     let values =
                         if array.null_count() > 0 { None } else { widen(array).map(|v| v.into_owned()) };
-                    values
-                        .ok_or_else(|| OperatorError::fatal("a window column must hold a time in every row"))
+                    values.ok_or_else(|| {
+                        OperatorError::fatal("a window column must contain a non-NULL timestamp in every row")
+                    })
                 };
                 let (starts, ends) = (column(batch.column(0))?, column(batch.column(1))?);
                 ends.into_iter().zip(starts).map(|(end, start)| [WINDOW, end, start]).collect()

@@ -1,4 +1,5 @@
-//! The window table functions: each row with its windows. SESSION holds rows back until their session closes.
+//! The operator for window table functions, which emits each row once per window. SESSION buffers rows until
+//! their session closes.
 
 use arrow::array::{RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;

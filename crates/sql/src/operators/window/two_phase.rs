@@ -1,7 +1,8 @@
-//! Window aggregation in two phases: before the exchange each subtask aggregates what it has by key and slice, behind
-//! it the partial results are merged. Fewer rows travel, and a hot key is spread over all subtasks.
+//! Two-phase (local-global) window aggregation. Each subtask pre-aggregates by key and slice before the
+//! shuffle, and the partial results are merged after it. This shuffles fewer rows, and spreads a hot key over
+//! all subtasks.
 //!
-//! Invariant: the local side holds nothing across a barrier or a watermark, so it has no state.
+//! Invariant: the local phase flushes at every barrier and watermark, so it has no state.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::operator::{Operator, OperatorContext, Output};
@@ -13,7 +14,7 @@ use super::sliced::Sliced;
 use crate::operators::account::{Footprint, SqlOperator};
 use crate::plan::spec::WindowAggregateSpec;
 
-/// Rows that the local side takes in before it hands its partial results on.
+/// Maximum number of rows that the local phase consumes before it flushes its partial results.
 const MOST_ROWS: usize = 1 << 18;
 
 /// Aggregates by key and slice before the exchange. Its output is made for [`WindowAggregate::of_groups`](super::WindowAggregate::of_groups) alone, and is

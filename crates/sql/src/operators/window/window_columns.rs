@@ -1,4 +1,5 @@
-//! What all window table functions share: the time column that they read, and the three that they append.
+//! Column handling that all window table functions share: reads the time column, and appends the three window
+//! columns.
 
 use arrow::array::{Array, ArrayRef, RecordBatch};
 use arrow::compute::{filter_record_batch, is_not_null};

@@ -1,10 +1,10 @@
-//! Where the classes of Flink are, from which functions derive, and by which their types are found.
+//! Locates Flink's jars, which provide the base classes and the type inference for Java UDFs.
 
 use std::path::{Path, PathBuf};
 
-/// It has the compiler as well.
+/// The runtime jar, which also contains the Janino compiler.
 const RUNTIME: &str = "flink-table-runtime";
-/// What Maven has to have of one version of Flink, and what it may.
+/// Artifacts that the Maven cache must have in one Flink version. The next constant lists the optional ones.
 const NEEDED: [&str; 4] = [RUNTIME, "flink-table-common", "flink-table-api-java", "flink-core"];
 const OPTIONAL: [&str; 6] = [
     "flink-core-api",
@@ -22,7 +22,7 @@ const LIBRARIES: [&str; 4] = [
     "com/esotericsoftware/reflectasm",
 ];
 
-/// Where they are looked for, in this order.
+/// The locations that are searched for Flink's jars, in this order.
 pub(super) struct Places {
     /// `java.flink-jars`.
     pub(super) configured: Option<PathBuf>,
@@ -44,13 +44,17 @@ impl Places {
                 |directory: &PathBuf| names(directory).iter().any(|name| name.starts_with(RUNTIME));
             let found = [place.join("lib"), place.clone()].into_iter().find(has_flink);
             return found.map(|directory| vec![directory.join("*")]).ok_or_else(|| {
-                format!("{name} is {}, but neither that nor its `lib` has {RUNTIME}-….jar", place.display())
+                format!(
+                    "{name} is {}, but neither that directory nor its `lib` contains {RUNTIME}-….jar",
+                    place.display()
+                )
             });
         }
         self.maven.as_deref().and_then(of_maven).ok_or_else(|| {
             format!(
-                "functions of Java need Flink's jars, and none were found: set FLINK_HOME to where Flink is, or 'java.flink-jars' to a \
-                 directory with its jars, or fetch them by `mvn dependency:get -Dartifact=org.apache.flink:{RUNTIME}:2.3.0`"
+                "Java UDFs need Flink's jars, but none were found: set FLINK_HOME to a Flink \
+                 installation, set 'java.flink-jars' to a directory with its jars, or download them \
+                 with `mvn dependency:get -Dartifact=org.apache.flink:{RUNTIME}:2.3.0`"
             )
         })
     }

@@ -1,9 +1,13 @@
-//! Functions of Java and Scala: Flink's ScalarFunction, TableFunction and AggregateFunction, in [workers](super::worker) with a JVM.
+//! Java and Scala UDFs: runs Flink's ScalarFunction, TableFunction and AggregateFunction in JVM
+//! [workers](super::worker).
 //!
-//! - `worker/`: their program, as source, which they compile when they start; `Worker.java` tells the frames
-//! - `class_path`: where Flink's classes are; `wire`: columns on their way
+//! - `worker/`: the Java source of the worker, which is compiled at startup; `Worker.java` documents the
+//!   frames
+//! - `class_path`: locates Flink's classes; `wire`: the column encoding
 //!
-//! Flink's own inference finds the types of each call. Invariant: each request says all that it is about, so that any worker can answer it.
+//! Flink's own type inference resolves each call.
+//!
+//! Invariant: each request is self-contained, so any worker can handle it.
 
 mod class_path;
 mod wire;
@@ -38,7 +42,8 @@ const PROGRAM: [(&str, &str); 7] = sources!(
     "Function.java",
     "Worker.java"
 );
-/// A class of Janino, in Flink's jars, that runs the statements which it is given.
+/// The Janino class, shipped in Flink's jars, that executes the Java statements passed to it, with its
+/// arguments.
 const RUNS_STATEMENTS: [&str; 3] =
     ["org.codehaus.commons.compiler.samples.ScriptDemo", "-te", "java.lang.Exception"];
 /// Reads the program from the socket, and runs it.
@@ -48,7 +53,8 @@ const LOADER: &str = "java.io.DataInputStream in = new java.io.DataInputStream(n
     new org.codehaus.janino.JavaSourceClassLoader(ClassLoader.getSystemClassLoader(), \
     new org.codehaus.commons.compiler.util.resource.MapResourceFinder(files), \"UTF-8\")\
     .loadClass(\"Worker\").getMethod(\"run\", in.getClass()).invoke(null, in);";
-/// Before `java.options`, which may say otherwise. A worker has one thread; libraries that work in Flink may look into these packages.
+/// Default JVM options, which `java.options` can override. A worker is single-threaded; libraries that work
+/// in Flink may use reflection on these packages.
 const OPTIONS: [&str; 7] = [
     "-XX:+UseSerialGC",
     "-Xms32m",
@@ -59,7 +65,7 @@ const OPTIONS: [&str; 7] = [
     "--add-opens=java.base/java.util=ALL-UNNAMED",
 ];
 
-/// How Java is started, and what all functions are given.
+/// How the JVM is started, and the jars and parameters that all functions receive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Settings {
     /// `None`: that of `JAVA_HOME`, or of the path.
@@ -74,7 +80,7 @@ pub(crate) struct Settings {
     pub(crate) timeout: Duration,
 }
 
-/// The workers of one Java.
+/// The worker pool for one JVM configuration.
 #[derive(Debug, Default)]
 pub(crate) struct Java {
     pub(crate) settings: Settings,
@@ -139,15 +145,16 @@ impl Java {
             maven: place("HOME").map(|home| home.join(".m2/repository")),
         };
         let class_path = std::env::join_paths(places.class_path()?);
-        let class_path = class_path.map_err(|error| format!("the place of Flink's jars: {error}"))?;
+        let class_path =
+            class_path.map_err(|error| format!("cannot resolve the path of Flink's jars: {error}"))?;
         let mut command = Command::new(&executable);
         command.args(OPTIONS).args(options).arg("-cp").arg(class_path).args(RUNS_STATEMENTS).arg(LOADER);
         // Ctrl-C at a terminal is for the query.
         command.process_group(0);
         let cannot = |reason: &dyn std::fmt::Display| {
             format!(
-                "cannot start Java with `{}`: {reason}. Functions of Java need a JRE, 11 or later; JAVA_HOME or 'java.executable' say \
-                 where it is",
+                "cannot start Java with `{}`: {reason}. Java UDFs need a JRE, 11 or later; set \
+                 JAVA_HOME or 'java.executable' to its location",
                 executable.display()
             )
         };
@@ -156,7 +163,7 @@ impl Java {
         match worker.ask(Purpose::Planning, b'R', &[]) {
             Ok(_) => Ok(worker),
             Err(Failure::Function(why) | Failure::Worker(why)) => {
-                Err(cannot(&format_args!("{why}, and the log has what it said")))
+                Err(cannot(&format_args!("{why}; see the log for its output")))
             }
         }
     }
@@ -174,7 +181,7 @@ fn program() -> std::io::Result<Vec<u8>> {
     Ok(program)
 }
 
-/// A function whose arguments are not known yet.
+/// A Java UDF whose argument types are not resolved yet.
 struct Class {
     java: Arc<Java>,
     /// As `Function.java` reads it.
@@ -216,7 +223,7 @@ impl Evaluate for Class {
     }
 }
 
-/// A function with arguments of certain types.
+/// A Java UDF that is resolved for specific argument types.
 struct Call {
     java: Arc<Java>,
     /// What each request begins with: as `Call.java` reads it, behind its length.

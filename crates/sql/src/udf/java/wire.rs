@@ -1,7 +1,8 @@
-//! What is sent to a worker of Java, which has no library of Arrow: the buffers of arrays one after the other, as both sides know the types.
+//! The column encoding for Java workers, which have no Arrow library. Both sides know the types, so only the
+//! buffers of the arrays are sent, back to back.
 //!
-//! A column is a bit for each row that is not NULL; then, as far as its type has them, offsets from 0 on, values, and the columns within it. Numbers
-//! have their least byte first. `worker/Column.java` is the other side.
+//! A column consists of a validity bitmap followed, as its type requires, by zero-based offsets, values and
+//! child columns. Numbers are little endian. `worker/Column.java` implements the other side.
 
 use arrow::array::{Array, ArrayData, ArrayRef, AsArray, make_array};
 use arrow::buffer::{BooleanBuffer, Buffer};
@@ -74,7 +75,9 @@ pub(super) fn read(bytes: &mut &[u8], data_type: &ArrowType, rows: usize) -> Res
 fn read_data(bytes: &mut &[u8], data_type: &ArrowType, rows: usize) -> Result<ArrayData, EvalError> {
     fn take(bytes: &mut &[u8], length: usize) -> Result<Buffer, EvalError> {
         let taken = bytes.split_off(..length);
-        taken.map(Buffer::from_slice_ref).ok_or_else(|| EvalError("a worker's answer is cut off".into()))
+        taken
+            .map(Buffer::from_slice_ref)
+            .ok_or_else(|| EvalError("the UDF worker's response is truncated".into()))
     }
     let present = take(bytes, rows.div_ceil(8))?;
     let mut column = ArrayData::builder(data_type.clone()).len(rows);

@@ -1,4 +1,4 @@
-//! Functions of Python modules, in [workers](super::worker) that run `worker.py`.
+//! Python UDFs, which run in [worker processes](super::worker) that execute `worker.py`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ impl Default for Settings {
     }
 }
 
-/// The functions and workers of one Python.
+/// The UDFs and the worker pool for one Python interpreter.
 #[derive(Debug, Default)]
 pub(crate) struct Python {
     pub(crate) settings: Settings,
@@ -48,7 +48,7 @@ pub(crate) struct Python {
     known: Mutex<BTreeMap<String, Description>>,
 }
 
-/// What a function says of itself.
+/// The kind, determinism and types that a Python UDF declares.
 #[derive(Debug, Clone)]
 struct Description {
     shape: Shape,
@@ -110,7 +110,10 @@ impl Python {
         let started = length(PROGRAM.len())
             .and_then(|length| Worker::start(&mut command, &[&length, PROGRAM.as_bytes()], PYTHON, *timeout));
         started.map_err(|error| {
-            format!("cannot start Python with `{executable}` ('python.executable' names another): {error}")
+            format!(
+                "cannot start Python with `{executable}` (set 'python.executable' to use another \
+             interpreter): {error}"
+            )
         })
     }
 }
@@ -118,7 +121,7 @@ impl Python {
 /// The lines of a description: kind, whether it is deterministic, the result's type, `any` or `these`, and the arguments' types.
 fn described(text: &str) -> Result<Description, String> {
     let mut lines = text.lines();
-    let mut next = || lines.next().ok_or_else(|| format!("a worker's answer is cut off: {text}"));
+    let mut next = || lines.next().ok_or_else(|| format!("the UDF worker's response is truncated: {text}"));
     let shape = match next()? {
         "table" => Shape::Table,
         "aggregate" => Shape::Aggregate,
@@ -167,7 +170,7 @@ impl Evaluate for PythonFunction {
             [column] if column.len() == rows && *column.data_type() == result.to_arrow() => {
                 Ok(Arc::clone(column))
             }
-            _ => Err(EvalError(format!("a worker answered with other than {rows} values of {result}"))),
+            _ => Err(EvalError(format!("the UDF worker did not return {rows} values of type {result}"))),
         }
     }
 }
@@ -181,6 +184,9 @@ mod tests {
         let python =
             Arc::new(Python::new(Settings { executable: "/no/python".to_owned(), ..Settings::default() }));
         let error = python.function("f", "module.f").expect_err("no Python");
-        assert!(error.contains("`/no/python` ('python.executable' names another)"), "{error}");
+        assert!(
+            error.contains("`/no/python` (set 'python.executable' to use another interpreter)"),
+            "{error}"
+        );
     }
 }

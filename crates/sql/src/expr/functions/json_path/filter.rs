@@ -1,4 +1,4 @@
-//! The conditions in JSON paths: `[?(@.price < 10 && @.kind == 'book')]`.
+//! Filter expressions in JSON paths: `[?(@.price < 10 && @.kind == 'book')]`.
 
 use std::cmp::Ordering;
 

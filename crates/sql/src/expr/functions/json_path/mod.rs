@@ -1,6 +1,7 @@
-//! Paths into JSON: what Jayway's JsonPath, which Flink uses, takes and finds.
+//! Parses and evaluates JSON paths, compatibly with Jayway JsonPath, which Flink uses.
 //!
-//! Invariant: a path that can lead to several values leads to an array of them, even of none; any other leads to one value or nowhere.
+//! Invariant: an indefinite path (one that can match several values) always yields an array, possibly empty.
+//! A definite path yields one value or no match.
 
 mod filter;
 
@@ -9,12 +10,12 @@ use super::json_text::Json;
 use crate::expr::budget;
 use crate::expr::cast_text::double_text;
 
-/// How deep filters and paths in each other may nest.
+/// Maximum nesting depth of filters and paths.
 const MAX_DEPTH: usize = 32;
-/// How many values one path may lead to.
+/// Maximum number of values that one path may match.
 const MAX_FOUND: usize = 1 << 20;
 
-/// The path leads nowhere.
+/// The path matches nothing.
 #[derive(Debug)]
 pub(super) struct Nowhere;
 
@@ -24,7 +25,7 @@ pub(crate) struct Path {
     steps: Steps,
 }
 
-/// What comes behind `$` or `@`.
+/// The steps that follow `$` or `@`.
 #[derive(Debug)]
 pub(super) struct Steps(Vec<Step>);
 
@@ -278,7 +279,7 @@ impl Function {
     }
 }
 
-/// Reads paths, and the filters in them.
+/// Parses paths and their filters.
 pub(super) struct Reader<'a> {
     pub(super) rest: &'a str,
     pub(super) depth: usize,

@@ -1,4 +1,4 @@
-//! Where one text is in another, and what is between: LOCATE, INSTR, SPLIT, SPLIT_INDEX.
+//! Substring search and splitting: LOCATE, INSTR, SPLIT and SPLIT_INDEX.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ pub(super) fn instr(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
             return Ok(None);
         };
         if which < 1 {
-            return Err(EvalError(format!("the appearance to find must be 1 or more, but was {which}")));
+            return Err(EvalError(format!("the occurrence number must be 1 or more, but was {which}")));
         }
         Ok(Some(appearance(text, part, start, which)))
     };

@@ -1,6 +1,6 @@
-//! The parts of a date or time: taken out, rounded to, and counted between two of them.
+//! Date and time fields: extraction, rounding, and differences between two values.
 //!
-//! Invariant: instants are taken apart in the session's time zone.
+//! Invariant: the fields of an instant are computed in the session time zone.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::expr::EvalError;
 use crate::expr::eval::Args;
 use crate::expr::temporal::{DAY_MS, add_months, civil, days_of, from_millis, millis};
 
-/// A part of a date or time.
+/// A field of a date or time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Field {
     Millennium,
@@ -155,7 +155,7 @@ impl Field {
 fn field_at(a: &Args<'_>, at: usize) -> Result<Field, EvalError> {
     let unit = a.str(at).get(0).unwrap_or_default().to_ascii_uppercase();
     let unit = unit.strip_prefix("SQL_TSI_").unwrap_or(&unit);
-    Field::of(unit).ok_or_else(|| EvalError(format!("{unit} is no unit of time")))
+    Field::of(unit).ok_or_else(|| EvalError(format!("{unit} is not a time unit")))
 }
 
 /// An argument in local milliseconds, and the nanoseconds below them.

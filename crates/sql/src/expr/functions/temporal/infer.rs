@@ -1,6 +1,6 @@
-//! The types of functions on dates and times.
+//! Type inference for the date and time functions.
 //!
-//! Invariant: a call that is accepted has arguments of exactly the types that its kernel reads.
+//! Invariant: an accepted call has arguments of exactly the types that its kernel reads.
 
 use std::sync::Once;
 
@@ -74,7 +74,8 @@ pub(super) fn to_timestamp_ltz_type(args: Vec<ScalarExpr>) -> Result<Typed, Func
             // Said once: an expression is looked at again and again.
             TOLD.call_once(|| {
                 tracing::warn!(
-                    "TO_TIMESTAMP_LTZ reads the offset in a text, but does not use it, as in Flink: CAST(text AS TIMESTAMP_LTZ(3)) does"
+                    "TO_TIMESTAMP_LTZ parses the zone offset in a string but ignores it, as in \
+                     Flink; use CAST(text AS TIMESTAMP_LTZ(3)) to apply it"
                 );
             });
         }

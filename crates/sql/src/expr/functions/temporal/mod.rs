@@ -1,6 +1,8 @@
-//! Functions on dates and times: their [types](infer), the [parts](fields) of a moment, its [text](text), and the time now.
+//! Date and time functions: [type inference](infer), [fields](fields), [formatting and parsing](text), and
+//! the current time.
 //!
-//! Invariant: instants are taken apart in the session's time zone; units come as literals in upper case.
+//! Invariant: the fields of an instant are computed in the session time zone. Units are passed as upper-case
+//! literals.
 
 mod fields;
 mod infer;
@@ -38,35 +40,40 @@ pub(crate) const TABLE: &[Function] = &[
     .form("EXTRACT(EPOCH FROM time)"),
     function(
         "CONVERT_TZ",
-        "the time of day and date of the second zone when the first shows the text's",
+        "the date-time string converted from the first time zone to the second",
         "SSS",
         string,
         Always,
         convert_tz,
     )
     .form("CONVERT_TZ(text, from, to)"),
-    now("CURRENT_DATE", "today, in the session's time zone", |_| TypeKind::Date, |a| time_now(a, true))
-        .bare(),
-    now("CURRENT_ROW_TIMESTAMP", "the instant now", instant, |a| time_now(a, false)),
+    now(
+        "CURRENT_DATE",
+        "the current date in the session time zone",
+        |_| TypeKind::Date,
+        |a| time_now(a, true),
+    )
+    .bare(),
+    now("CURRENT_ROW_TIMESTAMP", "the current timestamp", instant, |a| time_now(a, false)),
     now(
         "CURRENT_TIME",
-        "the time of day now, in the session's time zone",
+        "the current time of day in the session time zone",
         |_| TypeKind::Time(0),
         |a| time_now(a, true),
     )
     .bare(),
-    now("CURRENT_TIMESTAMP", "the instant now", instant, |a| time_now(a, false)).bare(),
-    inferred("DATE_FORMAT", "the time as a text of the pattern", "AS", date_format_type, date_format)
+    now("CURRENT_TIMESTAMP", "the current timestamp", instant, |a| time_now(a, false)).bare(),
+    inferred("DATE_FORMAT", "the timestamp formatted with the pattern", "AS", date_format_type, date_format)
         .form("DATE_FORMAT(timestamp, pattern)"),
     field("DAYOFMONTH", "the day of the month", |args| part("DAY", args)),
-    field("DAYOFWEEK", "the day of the week, 1 on Sundays", |args| part("DOW", args)),
+    field("DAYOFWEEK", "the day of the week; Sunday is 1", |args| part("DOW", args)),
     field("DAYOFYEAR", "the day of the year", |args| part("DOY", args)),
-    inferred("EXTRACT", "a part of a time or interval, as a number", "SA", extract_type, extract)
+    inferred("EXTRACT", "a field of a time or interval, as a number", "SA", extract_type, extract)
         .form("EXTRACT(unit FROM time)")
         .total(),
     function(
         "FROM_UNIXTIME",
-        "the instant so many seconds after 1970, as a text of the pattern, in the session's time zone",
+        "the Unix time in seconds, formatted with the pattern in the session time zone",
         "L[S",
         string,
         Always,
@@ -75,29 +82,29 @@ pub(crate) const TABLE: &[Function] = &[
     field("HOUR", "the hour", |args| part("HOUR", args)),
     now(
         "LOCALTIME",
-        "the time of day now, in the session's time zone",
+        "the current time of day in the session time zone",
         |_| TypeKind::Time(0),
         |a| time_now(a, true),
     )
     .bare(),
     now(
         "LOCALTIMESTAMP",
-        "date and time of day now, in the session's time zone",
+        "the current date and time in the session time zone",
         |_| TypeKind::Timestamp(3),
         |a| time_now(a, true),
     )
     .bare(),
     field("MINUTE", "the minute", |args| part("MINUTE", args)),
     field("MONTH", "the month", |args| part("MONTH", args)),
-    now("NOW", "the instant now", instant, |a| time_now(a, false)),
+    now("NOW", "the current timestamp", instant, |a| time_now(a, false)),
     now("PROCTIME", "processing time", instant, |a| time_now(a, false)),
     field("QUARTER", "the quarter of the year", |args| part("QUARTER", args)),
     field("SECOND", "the second", |args| part("SECOND", args)),
-    written("TIMESTAMPADD", "the time so many units later", "SAA", timestamp_add)
+    written("TIMESTAMPADD", "the time plus the given number of units", "SAA", timestamp_add)
         .form("TIMESTAMPADD(unit, count, time)"),
     inferred(
         "TIMESTAMPDIFF",
-        "how many whole units the second time is after the first",
+        "the number of whole units from the first time to the second",
         "SAA",
         timestamp_diff_type,
         timestamp_diff,
@@ -106,7 +113,7 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     function(
         "TO_DATE",
-        "the date that the text says, in the pattern",
+        "the string parsed as a date with the pattern",
         "S[S",
         |_| TypeKind::Date,
         Always,
@@ -114,7 +121,7 @@ pub(crate) const TABLE: &[Function] = &[
     ),
     function(
         "TO_TIMESTAMP",
-        "the timestamp that the text says, in the pattern",
+        "the string parsed as a timestamp with the pattern",
         "S[S",
         |_| TypeKind::Timestamp(3),
         Always,
@@ -123,7 +130,7 @@ pub(crate) const TABLE: &[Function] = &[
     .total(),
     inferred(
         "TO_TIMESTAMP_LTZ",
-        "the instant that the text says, or so many seconds (0) or milliseconds (3) after 1970",
+        "the instant parsed from the string, or from a Unix time in seconds (0) or milliseconds (3)",
         "A[AA",
         to_timestamp_ltz_type,
         to_timestamp_ltz,
@@ -131,7 +138,7 @@ pub(crate) const TABLE: &[Function] = &[
     .form("TO_TIMESTAMP_LTZ(number [, precision]), TO_TIMESTAMP_LTZ(text [, pattern [, zone]])"),
     function(
         "UNIX_TIMESTAMP",
-        "the seconds from 1970 until now, or until the text's time",
+        "the Unix time in seconds, of now or of the given date-time string",
         "[SS",
         |_| TypeKind::BigInt,
         OfArguments,

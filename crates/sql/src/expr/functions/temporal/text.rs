@@ -1,6 +1,6 @@
-//! Dates and times as texts, and as numbers of seconds.
+//! Converts dates and times to and from strings and Unix time.
 //!
-//! Invariant: a pattern is compiled once while it stays the same from row to row.
+//! Invariant: a pattern is recompiled only when it differs from that of the previous row.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use crate::expr::temporal::{DAY_MS, days_in_month, days_of, from_millis};
 use crate::expr::types::is_string;
 use crate::zone::Zone;
 
-/// The patterns of a column, compiled once while they stay the same.
+/// Caches the compiled date-time pattern while consecutive rows use the same one.
 struct Patterns<'a> {
     texts: Option<Col<'a, StringArray>>,
     style: Style,
@@ -55,7 +55,7 @@ impl<'a> Patterns<'a> {
         }
         match &self.known {
             Some((_, Some(pattern))) => Ok(pattern),
-            _ => Err(EvalError(format!("'{text}' is no pattern"))),
+            _ => Err(EvalError(format!("'{text}' is not a valid date-time pattern"))),
         }
     }
 
@@ -110,7 +110,7 @@ fn collect_strings(
     Ok(Arc::new(out.finish()))
 }
 
-/// The zones of a column by their names, each looked up once.
+/// Caches time zones by name, so that each is looked up once.
 struct Zones<'a, Z> {
     find: fn(&str) -> Z,
     last: Option<(&'a str, Z)>,
@@ -171,7 +171,7 @@ pub(super) fn from_unixtime(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
     })
 }
 
-/// What Flink answers for a text that it cannot read.
+/// The value that Flink returns for a string that it cannot parse.
 const UNREADABLE: i64 = i64::MIN;
 
 pub(super) fn unix_timestamp(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
@@ -298,7 +298,7 @@ pub(super) fn to_timestamp_ltz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
                     None => return Ok(None),
                     Some(name) => known
                         .get(name)
-                        .map_err(|error| EvalError(format!("'{name}' is no time zone: {error}")))?,
+                        .map_err(|error| EvalError(format!("'{name}' is not a valid time zone: {error}")))?,
                 },
             };
             Ok(Some(zone.first_instant(local)))
@@ -307,7 +307,7 @@ pub(super) fn to_timestamp_ltz(a: &Args<'_>) -> Result<ArrayRef, EvalError> {
         return from_millis(&values, &a.data_type.to_arrow());
     }
     let TypeKind::TimestampLtz(precision) = a.data_type.kind else {
-        return Err(EvalError("the result is a TIMESTAMP_LTZ".into()));
+        return Err(EvalError("the result type must be TIMESTAMP_LTZ".into()));
     };
     let stored: u32 = match time_unit(precision) {
         arrow::datatypes::TimeUnit::Microsecond => 6,
