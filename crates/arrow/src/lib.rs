@@ -1,7 +1,7 @@
-//! The parts of Apache Arrow that Streamkeeper uses, under the names of the `arrow` crate.
+//! The subset of Apache Arrow that Streamkeeper uses, under the same names as in the `arrow` crate.
 //!
-//! That crate brings casts between all types, sorting, and functions of texts as well: a fifth of a build from clean. The few kernels of
-//! these that a query needs are in [`compute`], for the types that SQL has.
+//! The full crate also includes casts between all types, sorting and string functions, which take a fifth of
+//! a clean build. The few such kernels that queries need are in [`compute`], for SQL's types only.
 
 /// Arrays, their builders, and views of them.
 pub mod array {

@@ -1,4 +1,4 @@
-//! `blackhole`: takes all rows and forgets them.
+//! The `blackhole` sink, which discards all rows.
 
 use std::sync::Arc;
 

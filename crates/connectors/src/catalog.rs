@@ -9,7 +9,7 @@ use crate::api::catalog::only_options;
 pub use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
 use crate::api::connector::Given;
 
-/// The type of a catalog that a session keeps by itself.
+/// The type of a session's own in-memory catalog.
 pub const IN_MEMORY: &str = "generic_in_memory";
 
 /// The catalog of these options; `None`: it is [in memory](IN_MEMORY). Relative paths are relative to `base_dir`.
@@ -26,21 +26,27 @@ pub fn open(
     let wrong = |why: String| Err(ConnectorError::invalid(why));
     match options.get("type").map(|kind| kind.to_ascii_lowercase()).as_deref() {
         Some(IN_MEMORY) => only_options(options, &["default-database"]).map(|()| None),
-#[cfg(not(feature = "iceberg"))]
-Some("iceberg") => Err(crate::registry::feature_disabled(format_args!("the type 'iceberg' of catalog `{name}`"), "iceberg")),
-#[cfg(feature = "iceberg")]
+        #[cfg(not(feature = "iceberg"))]
+        Some("iceberg") => Err(crate::registry::feature_disabled(
+            format_args!("the type 'iceberg' of catalog `{name}`"),
+            "iceberg",
+        )),
+        #[cfg(feature = "iceberg")]
         Some("iceberg") => crate::iceberg::open_catalog(name, options, base_dir).map(Some),
-#[cfg(not(feature = "db"))]
-Some("jdbc") => Err(crate::registry::feature_disabled(format_args!("the type 'jdbc' of catalog `{name}`"), "db")),
-#[cfg(feature = "db")]
+        #[cfg(not(feature = "db"))]
+        Some("jdbc") => {
+            Err(crate::registry::feature_disabled(format_args!("the type 'jdbc' of catalog `{name}`"), "db"))
+        }
+        #[cfg(feature = "db")]
         Some("jdbc") => crate::db::jdbc::open_catalog(options).map(Some),
         Some("hive") => wrong(
-            "'type' = 'hive' is not supported: a Hive metastore is not spoken to. Tables that are not TEMPORARY are kept by a cluster, in \
-             `default_catalog`; the files of a Hive table are read with 'connector' = 'filesystem'; Iceberg's tables with 'type' = 'iceberg' \
-             and a REST catalog, which a metastore serves since Hive 4.1"
+            "'type' = 'hive' is not supported: there is no Hive metastore client. A cluster persists \
+             non-TEMPORARY tables in `default_catalog`; read a Hive table's files with 'connector' = \
+             'filesystem'; read Iceberg tables with 'type' = 'iceberg' and a REST catalog, which a \
+             metastore serves since Hive 4.1"
                 .to_owned(),
         ),
-        Some(other) => wrong(format!("there is no catalog of 'type' = '{other}'; there are {types}")),
-        None => wrong(format!("the option 'type' is missing; there are {types}")),
+        Some(other) => wrong(format!("unknown catalog 'type' = '{other}'; the supported types are {types}")),
+        None => wrong(format!("the option 'type' is missing; the supported types are {types}")),
     }
 }

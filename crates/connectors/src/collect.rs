@@ -1,6 +1,6 @@
-//! `collect`: the rows of a SELECT for whoever asked for them, as whole batches.
+//! The `collect` sink, which delivers the result batches of a SELECT to the caller.
 //!
-//! Invariant: the batches of one subtask arrive in their order, so that whoever applies all changes has the query's rows.
+//! Invariant: each subtask's batches arrive in order, so applying all changes yields the query's result.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::operator::OperatorContext;
 use streamkeeper_dataflow::sink::{Committable, Sink, SinkWriter};
 
-/// Takes the rows of a query, from all subtasks of its sink at once.
+/// Receives the rows of a query, concurrently from all sink subtasks.
 pub trait RowConsumer: Send + Sync {
     /// Takes a batch of the query's columns. Behind them a changelog has the row kind, in a column named
     /// [`ROW_KIND_COLUMN`](streamkeeper_types::row_kind::ROW_KIND_COLUMN). It may block for as long as the job is to wait.
@@ -21,7 +21,7 @@ pub trait RowConsumer: Send + Sync {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()>;
 }
 
-/// Gives a consumer all rows.
+/// A sink that passes all rows to a consumer.
 #[derive(Clone)]
 pub struct CollectSink(Arc<dyn RowConsumer>);
 

@@ -1,13 +1,14 @@
-//! How fast a source may go: at most so many rows a second, in at least ten portions a second.
+//! Rate limiting for sources: at most a given number of rows per second, emitted in at least ten batches per
+//! second.
 
 use streamkeeper_dataflow::time::Timestamp;
 
-/// Portions a second, when there are that many rows.
+/// Batches per second, if the rate allows that many rows.
 const PORTIONS: f64 = 20.0;
-/// What was missed while nobody asked is caught up for no longer than this.
+/// Maximum time that the limiter catches up on after the source was not polled.
 const CATCH_UP_MS: f64 = 200.0;
 
-/// The time that a source is told, as it would be had nobody set the clock back: what waits must not wait for that as well.
+/// Makes a source's clock monotonic, so that setting the system clock back does not prolong waits.
 #[derive(Debug, Default)]
 pub(crate) struct Onward {
     told_ms: Option<Timestamp>,
@@ -30,7 +31,7 @@ impl Onward {
     }
 }
 
-/// Says how many rows may be emitted now. Pure: the time is handed in.
+/// Computes how many rows may be emitted now. Pure: the caller passes in the time.
 pub(crate) struct Pace {
     rows_per_second: f64,
     /// When the next portion is due; `None` before the first.

@@ -1,6 +1,7 @@
-//! `print`: rows on standard output or standard error, in Flink's form `+I[1, a, null]`.
+//! The `print` sink, which writes rows to standard output or standard error in Flink's format: `+I[1, a,
+//! null]`.
 //!
-//! A batch is written with one call under the stream's lock, so that lines of different subtasks never mix.
+//! A batch is written with one call under the stream's lock, so lines of different subtasks never interleave.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -23,8 +24,8 @@ pub(crate) const CONNECTOR: Connector =
     Connector { options: &[OPTIONS], sink: Some(SinkConnector::new(table_sink)), ..Connector::new("print") };
 
 const OPTIONS: &[Declared] = &[
-    text("print-identifier", "none", "text in front of each line"),
-    flag("standard-error", "false", "print there instead"),
+    text("print-identifier", "none", "prefix of each line"),
+    flag("standard-error", "false", "prints to standard error instead"),
     ignored("sink.parallelism"),
 ];
 
@@ -41,7 +42,7 @@ fn table_sink(
     Ok((Arc::new(sink), "print".into()))
 }
 
-/// A table's rows on the terminal.
+/// A sink that prints rows.
 pub(crate) struct PrintSink {
     pub(crate) identifier: String,
     pub(crate) standard_error: bool,

@@ -1,7 +1,8 @@
-//! Lookups in tables that do not tell what changes: a thread reads the whole table anew every so often, and tells the difference.
+//! The full lookup cache for tables without a changelog: a thread periodically reloads the whole table, and
+//! emits the difference.
 //!
-//! Invariant: what was told so far adds up to the table as it was last read. The thread's copy of the table is
-//! charged to the state memory.
+//! Invariant: the changes emitted so far add up to the table as it was last read. The thread's copy of the
+//! table is charged to the state memory.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -34,12 +35,13 @@ pub(crate) const RELOAD: &str = "lookup.full-cache.periodic-reload.interval";
 /// Rows are compared and sent in batches of about this size, so that those in flight take little memory.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// What the allocator takes for each row beside its bytes.
+/// The allocator's overhead per row.
 const ROW_OVERHEAD_BYTES: usize = 16;
 
-/// For connectors with [`Lookup::Reads`](crate::api::connector::Lookup::Reads). A copy of the whole table does all that the ignored ones are for.
+/// Options of connectors with [`Lookup::Reads`](crate::api::connector::Lookup::Reads). The full cache
+/// makes the ignored options unnecessary.
 pub(crate) const OPTIONS: &[Declared] = &[
-    text(RELOAD, "10 s", "how often a table that is looked up in is read anew"),
+    text(RELOAD, "10 s", "how often a lookup table is reloaded"),
     only("lookup.cache", "FULL"),
     needless("lookup.full-cache.periodic-reload.schedule-mode"),
     only("lookup.full-cache.reload-strategy", "PERIODIC"),
@@ -56,7 +58,7 @@ pub(crate) fn is_of_copy(option: &str) -> bool {
     option.starts_with("lookup.full-cache.")
 }
 
-/// A table that is read again and again.
+/// A lookup table that is reloaded periodically.
 pub(crate) struct Reloaded {
     source: Arc<dyn Source<RecordBatch>>,
     name: String,
@@ -74,7 +76,7 @@ impl Reloaded {
         let source = connector.create_source(table, request)?.source;
         if !source.is_bounded() {
             return Err(ConnectorError::invalid(format!(
-                "table `{}` has no end, so that it cannot be looked up in",
+                "table `{}` is unbounded, so it cannot be used in a lookup join",
                 table.name
             )));
         }
@@ -109,7 +111,9 @@ impl LookupSource for Reloaded {
                     // What was copied last is whole.
                     Err(error) if is_complete && error.is_recoverable() && !has_told.get() => {
                         if is_newest {
-                            tracing::warn!("{error}; `{name}` is known as it was until it can be read again");
+                            tracing::warn!(
+                                "{error}; using the cached rows of `{name}` until it can be reloaded"
+                            );
                         }
                         is_newest = false;
                     }
@@ -142,7 +146,7 @@ enum Told {
     Failed(OperatorError),
 }
 
-/// The rows that were told, with how often each is there.
+/// The rows emitted so far, with their counts.
 struct Known {
     table: String,
     rows: HashMap<Box<[u8]>, Counts>,
@@ -301,7 +305,9 @@ impl LookupTable for Copied {
                     Ok(told) => told,
                     Err(TryRecvError::Empty) => return Ok(None),
                     Err(TryRecvError::Disconnected) => {
-                        return Err(OperatorError::recoverable("the thread that reads the table has ended"));
+                        return Err(OperatorError::recoverable(
+                            "the thread that reloads the table has exited",
+                        ));
                     }
                 },
             };

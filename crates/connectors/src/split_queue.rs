@@ -1,4 +1,5 @@
-//! Splits that any reader may have, in their order; those that readers had before a restore go out first.
+//! A FIFO queue of splits that any reader may take. Splits that readers held before a restore are assigned
+//! first.
 
 use std::collections::VecDeque;
 
@@ -11,9 +12,9 @@ impl SplitQueue {
     /// From its snapshot.
     pub(crate) fn restored(bytes: &[u8]) -> OperatorResult<Self> {
         let splits = serde_json::from_slice(bytes);
-        splits
-            .map(Self)
-            .map_err(|e| OperatorError::fatal(format!("the checkpoint holds no splits of this source: {e}")))
+        splits.map(Self).map_err(|e| {
+            OperatorError::fatal(format!("cannot deserialize this source's splits in the checkpoint: {e}"))
+        })
     }
 }
 
@@ -29,6 +30,7 @@ impl SplitEnumerator for SplitQueue {
     }
 
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
-        serde_json::to_vec(&self.0).map_err(|e| OperatorError::fatal(format!("cannot store the splits: {e}")))
+        serde_json::to_vec(&self.0)
+            .map_err(|e| OperatorError::fatal(format!("cannot serialize the splits: {e}")))
     }
 }

@@ -1,4 +1,5 @@
-//! Tables as a planner sees them: from a definition to a source or a sink, with all options checked.
+//! The planner's interface to connectors: validates a table definition's options, and creates its source or
+//! sink.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

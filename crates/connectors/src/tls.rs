@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use streamkeeper_net::certificates::{self, HostCheck};
 
-/// What is asked of a server.
+/// Whether TLS is required, and how the server's certificate is verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(not(feature = "db"), allow(dead_code, reason = "only databases use all modes"))]
 pub(crate) enum Mode {
@@ -25,7 +25,7 @@ pub(crate) enum Mode {
     VerifyFull,
 }
 
-/// What a handshake needs.
+/// TLS client settings: the mode, the trusted CA certificates, and the client certificate and key.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Trust {
     pub(crate) mode: Mode,
@@ -46,25 +46,24 @@ impl Trust {
                 let host = if self.mode == Mode::VerifyCa { HostCheck::Never } else { HostCheck::Always };
                 let file = self.trusted.clone().or_else(certificates::of_system);
                 let mut trust = certificates::Trust { host, ..Arc::new(RootCertStore::empty()).into() };
-                for certificate in
-                    certificates_of(&file.ok_or("this system has no certificates that it trusts")?)?
-                {
+                for certificate in certificates_of(&file.ok_or("no system CA certificates were found")?)? {
                     // A system's bundle may have some of a kind that is not known.
                     let _ = trust.add(certificate);
                 }
                 let verifier = certificates::servers(trust, provider.clone());
-                verifier.map_err(|e| format!("no certificate is trusted: {e}"))?
+                verifier.map_err(|e| format!("no usable CA certificate: {e}"))?
             }
         };
         let config = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
-            .map_err(|e| format!("TLS cannot be had: {e}"))?
+            .map_err(|e| format!("cannot initialize TLS: {e}"))?
             .dangerous()
             .with_custom_certificate_verifier(verifier);
         let Some((certificate, key)) = &self.own else { return Ok(config.with_no_client_auth()) };
         let (chain, key) = (certificates_of(certificate)?, key_of(key)?);
         let own = certificates::own(chain, key, &provider);
-        let own = own.map_err(|e| format!("{} cannot be used: {e}", certificate.display()))?;
+        let own =
+            own.map_err(|e| format!("cannot use the client certificate {}: {e}", certificate.display()))?;
         Ok(config.with_client_cert_resolver(own))
     }
 }
@@ -81,7 +80,7 @@ fn certificates_of(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> 
     let found = CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>();
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(format!("{} has no certificate", path.display())),
+        Ok(_) => Err(format!("{} contains no certificate", path.display())),
         Err(e) => Err(format!("{} is malformed: {e}", path.display())),
     }
 }
@@ -92,5 +91,7 @@ fn key_of(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
         Some(0x30) => PrivateKeyDer::try_from(bytes).map_err(ToString::to_string),
         _ => PrivateKeyDer::from_pem_slice(&bytes).map_err(|e| e.to_string()),
     };
-    key.map_err(|e| format!("{} has no key without a password, as PEM or PKCS-8: {e}", path.display()))
+    key.map_err(|e| {
+        format!("{} contains no unencrypted private key in PEM or PKCS-8 format: {e}", path.display())
+    })
 }

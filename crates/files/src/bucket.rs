@@ -1,4 +1,4 @@
-//! Buckets, and requests to them, which can be made from any thread.
+//! S3 bucket clients, and requests to them from any thread.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -22,8 +22,7 @@ use crate::refusals::said;
 use crate::requests::{Connector, Signer};
 use crate::settings::{self, Settings};
 
-/// How often a request is tried again, and for how long: a server that is away is told of within seconds, and one that is busy has time to
-/// recover.
+/// The retry policy: an unreachable server is reported within seconds, and a busy one has time to recover.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(100),
@@ -62,7 +61,7 @@ pub(crate) fn bucket(path: &Path) -> io::Result<(Arc<AmazonS3>, Key)> {
     let (whole, (own, name)) = (name, logins::of(name));
     let settings = own.map_or_else(settings::current, |own| Arc::new(settings::current().with(name, own)));
     for (setting, why) in settings.idle(name) {
-        tracing::warn!("s3.{setting} changes nothing for bucket `{name}`: {why}");
+        tracing::warn!("s3.{setting} has no effect for bucket `{name}`: {why}");
     }
     let made = builder(name, &settings, &environment).and_then(build);
     let made = Arc::new(made.map_err(|e| io::Error::new(e.kind(), format!("bucket `{name}`: {e}")))?);
@@ -123,7 +122,7 @@ pub(crate) fn builder(
     Ok(builder.with_http_connector(connector))
 }
 
-/// Who has no credentials and needs none. Without it they would be looked for elsewhere.
+/// A credential provider for anonymous access. It prevents the default credential lookup.
 #[derive(Debug)]
 struct Nobody;
 
@@ -146,7 +145,7 @@ pub(crate) fn wait<T: Send + 'static>(
 
 /// Waits for what comes of a request that was begun.
 pub(crate) fn received<T>(begun: &mpsc::Receiver<object_store::Result<T>>) -> io::Result<T> {
-    let done = begun.recv().map_err(|_| io::Error::other("the request to S3 was given up"))?;
+    let done = begun.recv().map_err(|_| io::Error::other("the request to S3 was cancelled"))?;
     done.map_err(|error| io::Error::new(kind(&error), explain(&error)))
 }
 
@@ -166,7 +165,9 @@ pub(crate) fn ask(url: &str, body: HttpRequestBody) -> io::Result<String> {
     let text = String::from_utf8_lossy(&text).into_owned();
     match status.is_success() {
         true => Ok(text),
-        false => Err(io::Error::other(said(&text).unwrap_or_else(|| format!("the server answers {status}")))),
+        false => {
+            Err(io::Error::other(said(&text).unwrap_or_else(|| format!("the server returned {status}"))))
+        }
     }
 }
 
@@ -209,7 +210,7 @@ pub fn explain(error: &object_store::Error) -> String {
     }
     let text = error.to_string();
     // There is no text in the answer to a HEAD.
-    said(&text).or_else(|| Some(format!("the server answers {}", status(&text)?))).unwrap_or(text)
+    said(&text).or_else(|| Some(format!("the server returned {}", status(&text)?))).unwrap_or(text)
 }
 
 /// The status in the text of an error, such as `403 Forbidden`.

@@ -1,4 +1,4 @@
-//! What there is at a path, reading it whole, and removing it.
+//! Basic operations on local and S3 paths: metadata, listing, reading whole files, and removal.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use crate::bucket::{bucket, wait};
 use crate::path::{beside, is_remote};
 
-/// What is known of something that has a path.
+/// The metadata of a file, directory or object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct About {
     /// Of a file, in bytes.
@@ -23,7 +23,7 @@ pub struct About {
     pub tag: Option<String>,
 }
 
-/// What has a path.
+/// The type of a path's target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A file or an object, which can be read again.

@@ -1,17 +1,18 @@
-//! Files of this machine and objects in S3, by one set of functions. A path that begins with `s3://` names an object, or all below a prefix;
-//! any other is the operating system's, and nothing is done with it that the standard library would not do.
+//! One interface for local files and S3 objects. A path that starts with `s3://` names an object or a prefix.
+//! Any other path is local, and behaves as in the standard library.
+//!
+//! - [`path`]: recognizes and parses S3 paths
+//! - [`settings`]: S3 configuration, per process or per bucket
+//! - [`logins`]: settings that apply only to certain paths
+//! - `credentials`: credentials from the configuration, the environment, files or a container endpoint
+//! - `bucket`: bucket clients; `requests`: the HTTP layer; `refusals`: which errors can be retried
+//! - [`disk`]: metadata, reading and removal
+//! - [`object`]: reads an object like a file
+//! - `upload`: multipart uploads, which any process can complete
+//! - [`private`]: local files and directories that only their owner can access; `own_directory`: such a
+//!   directory as an object store
 //!
 //! S3 needs the `s3` feature, which is on by default. Without it, opening such a path is an error.
-//!
-//! - [`path`]: which paths are S3's, and what they name
-//! - [`settings`]: the configuration of S3, of the process or of one bucket
-//! - [`logins`]: settings that count for some paths alone
-//! - `credentials`: who one is there: by the configuration, the environment, files, or what serves a container
-//! - `bucket`: buckets; `requests`: how they are asked; `refusals`: what passes of what they refuse
-//! - [`disk`]: what there is, reading it, and removing it
-//! - [`object`]: an object as a file that is read
-//! - `upload`: objects that appear when their upload is completed, by whatever process
-//! - [`private`]: files and directories of this machine that are for their owner; `own_directory`: such a directory as a store of objects
 
 #[cfg_attr(not(feature = "s3"), path = "bucket_disabled.rs")]
 mod bucket;

@@ -1,18 +1,19 @@
-//! Settings of S3 that count for some paths alone, as a catalog brings them: such a path is `s3://LOGIN@bucket/key`.
+//! S3 settings that apply only to certain paths, such as those that a catalog provides. Such a path has the
+//! form `s3://LOGIN@bucket/key`.
 //!
-//! Invariant: they change nothing for other paths of the same bucket, and a login's name cannot be guessed.
+//! Invariant: they do not affect other paths in the same bucket, and a login's name cannot be guessed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// So many are known; one that has given way is known again when a path is asked for.
+/// Maximum number of cached logins. An evicted one is registered again when a path is requested.
 const MAX_LOGINS: usize = 1_024;
 
 type Own = BTreeMap<String, String>;
 
-/// By their names, the newest first.
+/// The logins by name, the newest first.
 static LOGINS: Mutex<VecDeque<(String, Own)>> = Mutex::new(VecDeque::new());
 
 fn logins() -> MutexGuard<'static, VecDeque<(String, Own)>> {

@@ -1,4 +1,4 @@
-//! A server on this machine for tests: it gives an answer to each request, one a connection.
+//! A local mock HTTP server for tests. It serves one request per connection.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;

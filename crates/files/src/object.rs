@@ -1,4 +1,4 @@
-//! A file that is read: of this machine, or an object in S3.
+//! Reads a local file or an S3 object, sequentially or by range.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -14,11 +14,12 @@ use crate::bucket::{Bucket, begin, bucket, received, wait};
 use crate::disk::About;
 use crate::path::is_remote;
 
-/// What is asked for at first, and at most at once: who reads on needs more than who looks at the beginning.
+/// The size of the first range request. Later requests grow up to a maximum, because a sequential reader
+/// needs more than one that samples the start.
 const FIRST_BYTES: u64 = 256 << 10;
 const MOST_BYTES: u64 = 8 << 20;
 
-/// A file that can be read from any position.
+/// A seekable reader.
 pub trait Reading: Read + Seek + Send {}
 
 impl<T: Read + Seek + Send> Reading for T {}
@@ -37,7 +38,7 @@ pub fn open(path: &Path) -> io::Result<(Box<dyn Reading>, About)> {
     Ok((Box::new(file), about))
 }
 
-/// A file of which any part can be read.
+/// A file that supports range reads.
 #[derive(Debug)]
 pub enum Parts {
     /// One of this machine.
@@ -94,7 +95,7 @@ fn ask(
     begin(async move { store.get_opts(&key, options).await?.bytes().await })
 }
 
-/// An object, which is read in ranges: the next one is on its way while one is used.
+/// An object that is read in ranges. The next range is prefetched while the current one is consumed.
 struct Object {
     store: Arc<Bucket>,
     key: Key,
@@ -155,9 +156,7 @@ impl Object {
             None => self.ask(self.position)?,
         };
         self.bytes = received(&range.begun).map_err(|error| match error.kind() {
-            ErrorKind::AlreadyExists => {
-                io::Error::other("another object has taken its place while it was read")
-            }
+            ErrorKind::AlreadyExists => io::Error::other("the object was replaced while it was read"),
             _ => error,
         })?;
         if self.bytes.is_empty() {

@@ -1,4 +1,4 @@
-//! A directory of this machine as a store of objects, in which each directory that is made is for its owner.
+//! An object store backed by a local directory, which creates directories with owner-only permissions.
 
 use std::fmt;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use object_store::{
 
 use crate::private;
 
-/// See the module's page.
+/// A local object store that creates directories with owner-only permissions.
 #[derive(Debug)]
 struct OwnDirectory(LocalFileSystem);
 

@@ -1,4 +1,4 @@
-//! Paths that name objects: `s3://bucket/key`, and `s3a` or `s3p` as Flink's other plugins have it.
+//! Parses S3 paths: `s3://bucket/key`, and the `s3a` and `s3p` schemes of Flink's other plugins.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ fn split(path: &Path) -> Option<(&str, &str, &str)> {
 /// What a remote path names: a bucket, and a key in it, or the beginning of keys.
 pub(crate) fn parse(path: &Path) -> io::Result<(&str, Key)> {
     let wrong = |why: &str| io::Error::new(ErrorKind::InvalidInput, format!("{}: {why}", path.display()));
-    let (_, bucket, key) = split(path).ok_or_else(|| wrong("it is no path of S3"))?;
+    let (_, bucket, key) = split(path).ok_or_else(|| wrong("it is not an S3 path"))?;
     if bucket.is_empty() {
         return Err(wrong("a bucket must follow the scheme, as in s3://bucket/path"));
     }

@@ -1,6 +1,6 @@
-//! Files and directories that are for their owner: what a process keeps for itself, and secrets.
+//! Files and directories with owner-only permissions, for a process's private data and secrets.
 //!
-//! Invariant: a file that is written here is there whole or not at all, also when the disk is full or two processes write it at once.
+//! Invariant: files are written atomically, even if the disk is full or two processes write at once.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;

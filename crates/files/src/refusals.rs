@@ -1,14 +1,15 @@
-//! What S3 says no with, and what of that passes.
+//! Classifies S3 error codes as retryable or permanent.
 //!
-//! By the "List of error codes" in Amazon's API reference (docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html) and by what its SDKs
-//! repeat (docs.aws.amazon.com/sdkref/latest/guide/feature-retry-behavior.html). Only codes are here whose status would say that the request is
-//! wrong: 408, 429 and all from 500 on pass in any case.
+//! It follows the "List of error codes" in Amazon's API reference
+//! (docs.aws.amazon.com/AmazonS3/latest/API/ErrorResponses.html) and the retry behavior of its SDKs
+//! (docs.aws.amazon.com/sdkref/latest/guide/feature-retry-behavior.html). Only codes whose HTTP status would
+//! suggest a client error are listed: 408, 429 and 5xx are always retryable.
 
 use object_store::client::HttpRequest;
 use streamkeeper_net::answer::Answer;
 use streamkeeper_net::blocking::{Method, StatusCode};
 
-/// What helps against a refusal.
+/// How to recover from an S3 error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cure {
     /// The same request, again.
@@ -38,7 +39,7 @@ const CURES: [(&str, Cure); 11] = [
     ("AccessDenied", Cure::Credentials),
 ];
 
-/// So far a clock may be off.
+/// Maximum tolerated clock skew.
 const MAX_SKEW_S: i64 = 15 * 60;
 
 /// What helps against this answer; `None`: nothing, or it is no refusal. An answer to a HEAD has no text: it gets the one that another request

@@ -1,5 +1,5 @@
-//! Requests to S3, by the client that all use here. The store repeats them, but goes by the status alone, and signs them once: what passes by its
-//! code, or with another signature, is found here.
+//! Sends S3 requests through the shared HTTP client. The object store retries by HTTP status only, and signs
+//! each request once; this layer detects errors that are retryable by their code, or with a new signature.
 
 use std::error::Error;
 use std::io;
@@ -22,7 +22,7 @@ use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use crate::credentials::Temporary;
 use crate::refusals::{Cure, cure};
 
-/// What a refusal says is no longer.
+/// Maximum size of an error response.
 const MAX_REFUSAL_BYTES: usize = 1 << 20;
 
 /// Lets the store use our client, whose connections are on threads of their own.

@@ -1,14 +1,15 @@
-//! The configuration of S3, by Flink's keys: `s3.endpoint`, also as `s3a.endpoint` and `fs.s3a.endpoint`, and of one bucket alone as
-//! `s3.bucket.<name>.endpoint`.
+//! S3 configuration with Flink's keys: `s3.endpoint`, also spelled `s3a.endpoint` or `fs.s3a.endpoint`, and
+//! per bucket `s3.bucket.<name>.endpoint`.
 //!
-//! Invariant: it is the process's own, as in Flink. It holds secrets, and is neither sent to others nor shown.
+//! Invariant: as in Flink, it is local to the process. It contains secrets, and is never sent to other
+//! processes or displayed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 const PREFIXES: [&str; 3] = ["s3.", "s3a.", "fs.s3a."];
 
-/// Names that mean the same as another one.
+/// Aliases of setting names.
 const SYNONYMS: [(&str, &str); 5] = [
     ("access.key", "access-key"),
     ("secret.key", "secret-key"),
@@ -17,7 +18,7 @@ const SYNONYMS: [(&str, &str); 5] = [
     ("endpoint.region", "region"),
 ];
 
-/// A setting of S3.
+/// The declaration of an S3 setting.
 #[derive(Debug, Clone, Copy)]
 pub struct Known {
     /// Its name behind the prefix.
@@ -39,44 +40,39 @@ const fn known(
     Known { name, accepted, default, help }
 }
 
-/// All settings of S3.
+/// All S3 settings.
 pub const KNOWN: &[Known] = &[
-    known("access-key", &[], "none", "the access key: who one is"),
-    known("secret-key", &[], "none", "the secret that belongs to the access key"),
-    known("session.token", &[], "none", "belongs to credentials that end"),
-    known("endpoint", &[], "Amazon's", "the URL of another server, such as `http://minio:9000`"),
+    known("access-key", &[], "none", "the access key id"),
+    known("secret-key", &[], "none", "the secret access key"),
+    known("session.token", &[], "none", "the session token of temporary credentials"),
+    known("endpoint", &[], "Amazon's", "the URL of an S3-compatible server, such as `http://minio:9000`"),
     known("region", &[], "us-east-1", "the region of the buckets"),
     known(
         "path.style.access",
         BOOLEAN,
         "true with `s3.endpoint`",
-        "the bucket is in the URL's path, and not in the name of the host",
+        "puts the bucket in the URL's path instead of the host name",
     ),
     known(
         "connection.ssl.enabled",
         BOOLEAN,
         "true",
-        "`false`: an endpoint without a scheme is spoken to by HTTP",
+        "`false`: uses plain HTTP for an endpoint without a scheme",
     ),
-    known(
-        "anonymous-credentials",
-        BOOLEAN,
-        "false",
-        "requests are not signed: for buckets that everybody may read",
-    ),
+    known("anonymous-credentials", BOOLEAN, "false", "sends unsigned requests, for public buckets"),
     known(
         "aws.credentials.provider",
         &[],
         "none",
-        "Java's classes, as Flink has them: `AnonymousAWSCredentialsProvider` for buckets that everybody may read, \
-         `IAMInstanceCredentialsProvider` for the credentials that a cloud gives its machines",
+        "Java class names, as in Flink: `AnonymousAWSCredentialsProvider` for public buckets, \
+         `IAMInstanceCredentialsProvider` for instance profile credentials",
     ),
-    known("auth.profile.name", &[], "`default`", "whose credentials to take from a file"),
+    known("auth.profile.name", &[], "`default`", "the profile to read from the credentials file"),
     known(
         "auth.profile.file",
         &[],
         "`~/.aws/credentials`",
-        "the file with the profiles, which may name a program that gives them (`credential_process`)",
+        "the profile file, which may name a command that provides credentials (`credential_process`)",
     ),
 ];
 
@@ -115,7 +111,7 @@ pub fn check(key: &str, value: &str) -> Option<Result<(), String>> {
     Some(if fits { Ok(()) } else { Err(format!("supported are: {}", accepted.join(", "))) })
 }
 
-/// What is set, by bucket and name.
+/// The configured values, by bucket and name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Settings(BTreeMap<(Option<String>, String), String>);
 
@@ -180,13 +176,14 @@ impl Settings {
         });
         let secure = self.is(bucket, "connection.ssl.enabled");
         let all = [
-            ("session.token", !has_key, "it goes with s3.access-key, which is not set"),
-            ("auth.profile.name", has_key, "s3.access-key counts"),
-            ("auth.profile.file", has_key, "s3.access-key counts"),
+            ("session.token", !has_key, "it requires s3.access-key, which is not set"),
+            ("auth.profile.name", has_key, "s3.access-key takes precedence"),
+            ("auth.profile.file", has_key, "s3.access-key takes precedence"),
             (
                 "connection.ssl.enabled",
                 by_url.is_some() && by_url != secure,
-                "s3.endpoint says whether TLS is spoken, and Amazon's own always speaks it",
+                "the scheme of s3.endpoint determines whether TLS is used, and Amazon's endpoint \
+                 always uses it",
             ),
         ];
         let is_idle = |(name, is_idle, why)| (is_idle && is_set(name)).then_some((name, why));

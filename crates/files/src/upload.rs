@@ -1,6 +1,6 @@
-//! Objects that nobody sees before their upload is completed, which any process can do.
+//! S3 multipart uploads. An object is invisible until its upload is completed, which any process can do.
 //!
-//! Invariant: an upload that is neither completed nor given up can be found by the key that it will have.
+//! Invariant: an upload that is neither completed nor aborted can be found by its key.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -20,9 +20,9 @@ use crate::bucket::{ask, bucket, received, wait};
 use crate::path::beside;
 use crate::refusals::{is_of_credentials, text};
 
-/// The size of a part: S3 takes 10,000, each of at least 5 MiB but for the last.
+/// The size of a part. S3 allows 10,000 parts of at least 5 MiB each, except for the last.
 const PART_BYTES: usize = 8 << 20;
-/// After so many parts they are larger, so that an object can have 1 TiB.
+/// After this many parts the part size increases, so that an object can reach 1 TiB.
 const SMALL_PARTS: usize = 1_000;
 const LARGE_PART_BYTES: usize = 112 << 20;
 
@@ -36,7 +36,7 @@ pub struct Upload {
     sent: Option<mpsc::Receiver<object_store::Result<PartId>>>,
 }
 
-/// An object that is there when its upload is completed.
+/// An upload whose parts are all sent, and which only has to be completed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
     /// Where it will be.
@@ -103,7 +103,7 @@ impl Upload {
     }
 }
 
-/// So many uploads are completed at the same time.
+/// The number of uploads completed concurrently.
 const AT_ONCE: usize = 16;
 
 /// Lets objects appear. For each it is said whether it does; `false`: there is no such upload any more, since it was completed or given up.
@@ -137,7 +137,7 @@ impl Drop for Upload {
     }
 }
 
-/// An upload that was begun.
+/// An upload that was started, but neither completed nor aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unfinished {
     /// Where its object would be.

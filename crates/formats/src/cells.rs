@@ -1,4 +1,4 @@
-//! The values of an array, found out once per batch which type they have: what encoders read from.
+//! Typed views of Arrow arrays for encoders. Each array is downcast once per batch.
 
 use arrow::array::{
     Array, AsArray, BinaryArray, BooleanArray, ListArray, MapArray, PrimitiveArray, StringArray, StructArray,
@@ -10,7 +10,7 @@ use arrow::datatypes::{
 };
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
-/// An array of a known type.
+/// An array, downcast to its concrete type.
 pub enum Cells<'a> {
     Boolean(&'a BooleanArray),
     TinyInt(&'a PrimitiveArray<Int8Type>),
@@ -95,5 +95,5 @@ fn cells(array: &dyn Array) -> OperatorResult<Cells<'_>> {
 }
 
 fn no_form(data_type: &ArrowType) -> OperatorError {
-    OperatorError::fatal(format!("a column of Arrow type {data_type} has no text form"))
+    OperatorError::fatal(format!("a column of Arrow type {data_type} cannot be written as text"))
 }

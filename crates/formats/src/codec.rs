@@ -9,10 +9,10 @@ use arrow::datatypes::SchemaRef;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::schema::{Field, to_arrow_schema};
 
-/// Rows of a decoded batch, at most.
+/// Maximum number of rows in a decoded batch.
 pub const BATCH_ROWS: usize = 8192;
 
-/// A record that does not have the form it should have.
+/// A malformed record.
 #[derive(Debug)]
 pub struct RecordError {
     /// Where the record starts in the bytes that were decoded.
@@ -23,7 +23,7 @@ pub struct RecordError {
     pub reason: String,
 }
 
-/// Why a document has no rows.
+/// The reason why a document cannot be decoded.
 #[derive(Debug)]
 pub enum Unreadable {
     /// It is not as its format has it, and stays so.
@@ -42,7 +42,7 @@ impl Unreadable {
     }
 }
 
-/// What is read as in Flink, though it is hardly what was meant.
+/// Input that parses as in Flink but is probably a mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Doubt {
     /// A first line with the columns' names became a row.
@@ -63,7 +63,7 @@ pub enum Doubt {
     Charset,
 }
 
-/// What a decoder has doubts about, each kind once.
+/// The parse warnings of a decoder, at most one of each kind.
 #[derive(Default)]
 pub(crate) struct Doubts {
     pub(crate) known: Vec<Doubt>,
@@ -80,7 +80,7 @@ impl Doubts {
     }
 }
 
-/// Which [`Doubt`]s were told: each is told once.
+/// The kinds of [`Doubt`] that have been reported. Each is reported once.
 #[derive(Debug, Clone, Default)]
 pub struct Told(Arc<AtomicU8>);
 

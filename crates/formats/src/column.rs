@@ -1,7 +1,7 @@
-//! Columns that decoders append to, one value at a time and without an allocation per value.
+//! Column builders that decoders append to, one value at a time and without a per-value allocation.
 //!
-//! Invariant: between two rows all columns of a decoder have the same length. A row that turns out to be incomplete
-//! or malformed is undone with [`Column::truncate`].
+//! Invariant: between rows, all columns of a decoder have the same length. An incomplete or malformed row is
+//! undone with [`Column::truncate`].
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use streamkeeper_types::text::number::{self, Decimal};
 use streamkeeper_types::text::time;
 use streamkeeper_types::text::written::{self, DateOrder};
 
-/// The rows that are NULL, in ascending order: nothing to do for a value that is not.
+/// The indices of NULL rows, ascending, so that a non-NULL value costs nothing.
 #[derive(Default)]
 pub struct Nulls(Vec<u32>);
 
@@ -142,7 +142,7 @@ impl Bytes {
     }
 }
 
-/// A repeated value: where each row's items end.
+/// The end offsets of each row's items in a list or map column.
 pub struct Repeated {
     offsets: Vec<i32>,
     nulls: Nulls,
@@ -166,7 +166,7 @@ impl Repeated {
     }
 }
 
-/// The column of one type.
+/// A column builder for one type.
 pub enum Column {
     Boolean(Fixed<bool>),
     TinyInt(Fixed<i8>),

@@ -1,8 +1,9 @@
-//! The options of connectors and formats as data: what may be given, what it means, and what it is when it is not given.
+//! Declarations of connector and format options: name, kind, default and description.
 //!
-//! Messages, completion in the shell, what `SHOW CREATE TABLE` hides, and the tables of the manual read it.
+//! They drive error messages, shell completion, the redaction in `SHOW CREATE TABLE`, and the manual's option
+//! tables.
 
-/// An option of a table's `WITH` clause.
+/// The declaration of an option in a table's `WITH` clause.
 #[derive(Debug, Clone, Copy)]
 pub struct Declared {
     /// Its name. `#` stands for a column's name, and a `*` at its end for anything.
@@ -15,7 +16,7 @@ pub struct Declared {
     pub help: &'static str,
 }
 
-/// What the value of an option has to be.
+/// The kind of value that an option accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Whatever its help says.

@@ -1,4 +1,4 @@
-//! Rows that somebody has in hand as JSON, as batches: the way back from [`crate::encode`].
+//! Decodes in-memory JSON rows into batches: the inverse of [`crate::encode`].
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -19,7 +19,7 @@ pub fn time_of_program(text: &str) -> Option<(i64, i64, bool)> {
     (year.iter().all(u8::is_ascii_digit) && mark == b"-").then_some((days, nanos?, is_utc))
 }
 
-/// Reads rows of certain columns.
+/// Decodes rows with a fixed list of columns.
 pub struct RowDecoder(JsonDecoder);
 
 impl RowDecoder {

@@ -1,4 +1,4 @@
-//! Rows out of documents: each is a message or a znode by itself, not a line of a file.
+//! Decodes rows from standalone documents, such as a Kafka message or a znode, as opposed to lines of a file.
 
 use arrow::array::ArrayRef;
 use streamkeeper_dataflow::OperatorResult;
@@ -9,7 +9,7 @@ use super::raw::{self, RawOptions};
 use crate::codec::{Decoder, Doubt, Unreadable};
 use crate::format::Format;
 
-/// Collects the rows of documents in one format.
+/// Decodes documents in one format, and buffers their rows.
 pub struct Documents {
     values: Values,
     /// A line end in a document means nothing.

@@ -1,4 +1,5 @@
-//! Rows as text or as a file, for whoever has them in hand: CSV, JSON lines, Parquet, Arrow, workbooks, and the lines of the print connector.
+//! Encodes in-memory batches as CSV, JSON lines, Parquet, Arrow, Excel workbooks, or the print connector's
+//! lines.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use crate::print::{cell_texts, print_batch, spelled};
 #[cfg(feature = "xlsx")]
 use crate::workbook::WorkbookEncoder;
 
-/// A form of rows.
+/// An output format for rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TextForm {
     /// A line with the names, then a line per row. NULL is nothing, an empty text is `""`.
@@ -59,7 +60,7 @@ pub fn columns_of(schema: &Schema) -> Vec<Option<Field>> {
     schema.fields().iter().map(column).collect()
 }
 
-/// Writes rows of certain columns in one form.
+/// Encodes rows with a fixed list of columns in one output format.
 pub struct RowEncoder {
     names: Vec<String>,
     kinds: Vec<TypeKind>,
@@ -191,7 +192,7 @@ impl RowEncoder {
     }
 }
 
-/// Writes the values of rows as arrays of JSON, with times in the form of ISO 8601: what [`crate::decode`] reads.
+/// Encodes rows as JSON arrays with ISO 8601 times, the form that [`crate::decode`] reads.
 pub struct JsonValues<'a> {
     columns: Vec<Column<'a>>,
     options: JsonOptions,

@@ -15,7 +15,7 @@ use crate::options::Options;
 use crate::parquet::{ParquetEncoder, ParquetOptions};
 use crate::{avro, csv, json, log, parquet, protobuf, raw};
 
-/// A format with its options, as a table names it.
+/// A format with its options.
 #[derive(Debug, Clone)]
 pub enum Format {
     Csv(csv::CsvOptions),
@@ -28,7 +28,7 @@ pub enum Format {
     Protobuf(protobuf::ProtobufOptions),
 }
 
-/// A format as tables name it. To add one, put it into [`FORMATS`].
+/// A format's name, options and factory. To add one, put it into [`FORMATS`].
 pub struct NamedFormat {
     pub name: &'static str,
     /// By what follows the format's name and a dot.
@@ -85,7 +85,7 @@ pub const FORMATS: [NamedFormat; 15] = [
 ];
 
 fn only_for_files(name: &str) -> ConnectorError {
-    ConnectorError::invalid(format!("the {name} format is for files, of the connector 'filesystem'"))
+    ConnectorError::invalid(format!("the {name} format is only supported by the connector 'filesystem'"))
 }
 
 const fn log(name: &'static str) -> NamedFormat {
@@ -200,7 +200,7 @@ impl Format {
             Self::Json(options) if options.multi_line => "a table with 'json.multi-line'".to_owned(),
             _ => return Ok(()),
         };
-        Err(ConnectorError::invalid(format!("{what} is for reading: declare another table to write to")))
+        Err(ConnectorError::invalid(format!("{what} is read-only: declare another table to write to")))
     }
 
     /// Lets it give what it knows of a record beside the row, as a column behind the others: that of the number returned.
@@ -211,7 +211,7 @@ impl Format {
         };
         known.map_err(|keys| {
             ConnectorError::invalid(format!(
-                "Invalid metadata key '{}' in column '{}': of the metadata of formats, '{}' has {keys}",
+                "Invalid metadata key '{}' in column '{}': the metadata keys of format '{}' are: {keys}",
                 column.key,
                 column.name,
                 self.name()
@@ -234,7 +234,7 @@ impl Format {
         }
         let name = self.name();
         Err(ConnectorError::invalid(format!(
-            "'{name}.ignore-parse-errors' = 'true' leaves nothing for '{option}': remove one of them"
+            "'{name}.ignore-parse-errors' = 'true' cannot be combined with '{option}': remove one of them"
         )))
     }
 
@@ -269,7 +269,7 @@ impl Format {
     }
 }
 
-/// How a file holds rows: as records one after the other, or by columns.
+/// A file format: record-oriented or columnar.
 #[derive(Debug, Clone)]
 pub enum FileFormat {
     Records(Format),
@@ -312,7 +312,7 @@ impl FileFormat {
         match self {
             Self::Records(format) => format.add_metadata(column, key),
             Self::Parquet(_) | Self::Arrow => Err(ConnectorError::invalid(format!(
-                "Invalid metadata key '{}' in column '{}': {} files have no metadata of rows",
+                "Invalid metadata key '{}' in column '{}': {} files have no per-row metadata",
                 column.key,
                 column.name,
                 self.name()

@@ -1,7 +1,7 @@
-//! Values that a database writes in a way of its own: `infinity` and other times that a column of a query does not hold, years that do not have
-//! four digits, amounts of money.
+//! Handles database-specific values: `infinity` and other times outside a column's range, years that do not
+//! have four digits, and money amounts.
 //!
-//! One of them would end the job, if nobody said what it is to become.
+//! Without a defined mapping, any such value would fail the job.
 
 use streamkeeper_dataflow::notice;
 use streamkeeper_types::ConnectorError;
@@ -16,16 +16,16 @@ const OPTION: &str = "scan.infinity.mode";
 pub const INFINITY: Declared = choice(
     OPTION,
     &["LIMIT", "NULL", "FAIL"],
-    "`infinity`, `-infinity`, and a time that the column's type does not hold, are read as the last or first one that it holds (9999-12-31, 0001-01-01), \
-     as NULL, or end the job",
+    "`infinity`, `-infinity` and times outside the column type's range are clamped to that range \
+     (9999-12-31, 0001-01-01), read as NULL, or fail the job",
 );
 
 const NANOS_PER_DAY: i64 = 86_400_000_000_000;
-/// Days from 1970 to the first and the last day that SQL has.
+/// The first and last day of SQL's date range, in days since 1970.
 const FIRST_DAY: i64 = -719_162;
 const LAST_DAY: i64 = 2_932_896;
 
-/// What a time becomes that a column's type does not hold.
+/// How to handle a time outside the column type's range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Infinity {
     /// The last or the first one that it holds.
@@ -35,7 +35,7 @@ pub enum Infinity {
     Fail,
 }
 
-/// What a text says.
+/// A parsed time, which may be infinite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Read {
     /// Days since 1970, and nanoseconds of the day.
@@ -78,12 +78,13 @@ impl Infinity {
                 let is_last = read == Read::Last || matches!(read, Read::Time(1.., _));
                 let becomes = match (self, is_last) {
                     (Self::Null, _) => "NULL",
-                    (_, true) => "the last moment that its type holds",
-                    (_, false) => "the first moment that its type holds",
+                    (_, true) => "the maximum of its type",
+                    (_, false) => "the minimum of its type",
                 };
                 let text = String::from_utf8_lossy(text.strip_suffix(b"Z").unwrap_or(text));
                 notice::warn(format_args!(
-                    "column `{name}` has {text}, which is read as {becomes}; '{OPTION}' changes it"
+                    "column `{name}` has {text}, which is read as {becomes}; set '{OPTION}' to \
+                     change this"
                 ));
                 (self == Self::Limit).then(|| limit(column, is_last))
             }

@@ -1,4 +1,5 @@
-//! Texts that are no Unicode, in a file whose beginning was: the first `ü` of a large export may stand behind all that was looked at.
+//! Handles non-Unicode text that appears late in a file whose start was valid UTF-8: the first `ü` of a large
+//! export may lie beyond the sample.
 
 use streamkeeper_text::{Charset, CharsetReader};
 
@@ -31,7 +32,8 @@ pub(super) fn mend(column: &mut Column, known: &mut Option<Charset>, doubts: &mu
     if !doubts.known.contains(&Doubt::Charset) {
         doubts.known.push(Doubt::Charset);
         let reason = format!(
-            "some texts are no Unicode and are read as {}; /*+ OPTIONS('csv.charset' = '…') */, or 'raw.charset' of lines, says another",
+            "some strings are not Unicode and are read as {}; select another encoding with /*+ \
+             OPTIONS('csv.charset' = '…') */, or 'raw.charset' for lines",
             charset.name()
         );
         doubts.new.push((Doubt::Charset, RecordError { offset: 0, end: 0, reason }));

@@ -1,6 +1,6 @@
-//! `nginx`, `apache` and `syslog`: lines of logs as columns, which have the names below.
+//! The `nginx`, `apache` and `syslog` formats, which parse log lines into the columns listed below.
 //!
-//! A `-` is NULL. An empty line is no record.
+//! A `-` is NULL. Empty lines are skipped.
 
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
@@ -15,9 +15,9 @@ use crate::declared::{Declared, flag};
 use crate::options::Options;
 
 pub(crate) const OPTIONS: &[Declared] =
-    &[flag("ignore-parse-errors", "false", "leaves out lines of another form")];
+    &[flag("ignore-parse-errors", "false", "skips lines that do not match the format")];
 
-/// What a web server notes of each request.
+/// The columns of a web server's access log.
 const ACCESS: &[(&str, Kind)] = &[
     ("address", Kind::Text),
     ("user", Kind::Text),
@@ -31,7 +31,7 @@ const ACCESS: &[(&str, Kind)] = &[
     ("agent", Kind::Text),
 ];
 
-/// What syslog notes of each message. Its time is that of the host's clock.
+/// The columns of a syslog message. Its time is the host's local time.
 const SYSLOG: &[(&str, Kind)] = &[
     ("time", Kind::Clock),
     ("host", Kind::Text),
@@ -48,7 +48,7 @@ enum Kind {
     Clock,
 }
 
-/// A log, by its format's name.
+/// The name and options of a log format.
 #[derive(Debug, Clone, Copy)]
 pub struct LogOptions {
     pub name: &'static str,
@@ -59,7 +59,7 @@ impl LogOptions {
     pub(crate) fn from_options(name: &'static str, options: &Options<'_>) -> Result<Self, ConnectorError> {
         if !options.is_of("filesystem") {
             return Err(ConnectorError::invalid(format!(
-                "the format '{name}' is for files, of the connector 'filesystem'"
+                "the format '{name}' is only supported by the connector 'filesystem'"
             )));
         }
         let ignore_parse_errors = options.bool(&format!("{name}.ignore-parse-errors"), false)?;
@@ -120,7 +120,7 @@ pub(crate) fn check(options: LogOptions, columns: &[Field]) -> Result<(), Connec
     Ok(())
 }
 
-/// Takes a line apart from its beginning.
+/// A cursor over a log line.
 struct Line<'a>(&'a [u8]);
 
 impl<'a> Line<'a> {
@@ -291,7 +291,7 @@ impl LogDecoder {
                 }
             };
             if !fits {
-                return Err(format!("'{}' is no time", crate::codec::shorten(text)));
+                return Err(format!("'{}' is not a valid time", crate::codec::shorten(text)));
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The options of a table's `WITH` clause: every one that is given must be taken by the connector or its format.
+//! Parses the options in a table's `WITH` clause. The connector or its format must consume every option.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use streamkeeper_types::ConnectorError;
 use crate::declared::{Declared, Kind};
 use crate::warnings::Warnings;
 
-/// Options while they are read; remembers which names were asked for, so that what is left over can be refused.
+/// Reads options, and tracks the names that were read, so that unknown options can be rejected.
 pub struct Options<'a> {
     connector: &'a str,
     table: &'a str,
@@ -28,7 +28,7 @@ pub struct Options<'a> {
     base_dir: &'a Path,
 }
 
-/// What a statement does with a table.
+/// How a statement uses a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum Use {

@@ -65,7 +65,7 @@ pub fn print_batch(
             1 => b"-U",
             2 => b"+U",
             3 => b"-D",
-            other => return Err(OperatorError::fatal(format!("there is no row kind {other}"))),
+            other => return Err(OperatorError::fatal(format!("unknown row kind {other}"))),
         };
         out.extend_from_slice(kind);
         write_row(&cells, row, out);

@@ -1,6 +1,7 @@
-//! `raw`: a line of a file, or a whole message, is the one column's value. NULL is an empty line.
+//! The `raw` format: a line of a file, or a whole message, is the value of the only column. NULL is an empty
+//! line.
 //!
-//! Numbers are bytes, as Java writes them, so that a line cannot hold them.
+//! Numbers use Java's binary encoding, so they are not supported in line-oriented files.
 
 use arrow::array::{Array, AsArray, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::{
@@ -21,9 +22,9 @@ pub(crate) const OPTIONS: &[Declared] = &[
     text(
         "charset",
         "`UTF-8`",
-        "of files that are no Unicode, such as `windows-1252`; elsewhere UTF-8 is the only one",
+        "encoding of non-Unicode files, such as `windows-1252`; other connectors support only UTF-8",
     ),
-    choice("endianness", &["big-endian", "little-endian"], "of numbers"),
+    choice("endianness", &["big-endian", "little-endian"], "byte order of numbers"),
 ];
 
 /// Flink's `raw.*` options.
@@ -92,7 +93,12 @@ pub(super) fn push(column: &mut Column, message: &[u8], options: &RawOptions) ->
     macro_rules! number {
         ($column:expr, $type:ty, $name:literal) => {{
             let mut bytes: [u8; size_of::<$type>()] = message.try_into().map_err(|_| {
-                format!("{} bytes are no {}, which has {}", message.len(), $name, size_of::<$type>())
+                format!(
+                    "cannot read {} bytes as {}, which needs {}",
+                    message.len(),
+                    $name,
+                    size_of::<$type>()
+                )
             })?;
             if options.is_little_endian {
                 <[u8]>::reverse(&mut bytes);
@@ -106,7 +112,7 @@ pub(super) fn push(column: &mut Column, message: &[u8], options: &RawOptions) ->
         Column::Binary(c) => c.push(message),
         Column::Boolean(c) => match message {
             [byte] => c.values.push(*byte != 0),
-            _ => return Err(format!("{} bytes are no BOOLEAN, which has 1", message.len())),
+            _ => return Err(format!("cannot read {} bytes as BOOLEAN, which needs 1", message.len())),
         },
         Column::TinyInt(c) => number!(c, i8, "TINYINT"),
         Column::SmallInt(c) => number!(c, i16, "SMALLINT"),
@@ -114,7 +120,7 @@ pub(super) fn push(column: &mut Column, message: &[u8], options: &RawOptions) ->
         Column::BigInt(c) => number!(c, i64, "BIGINT"),
         Column::Float(c) => number!(c, f32, "FLOAT"),
         Column::Double(c) => number!(c, f64, "DOUBLE"),
-        _ => return Err("the column's type has no such form".to_owned()),
+        _ => return Err("the 'raw' format does not support the column's type".to_owned()),
     }
     Ok(())
 }
@@ -244,7 +250,7 @@ impl Encoder for RawEncoder {
                     ArrowType::Float64 => number!(Float64Type, row),
                     other => {
                         return Err(OperatorError::fatal(format!(
-                            "raw: a column of type {other} has no form"
+                            "raw: a column of type {other} is not supported"
                         )));
                     }
                 }

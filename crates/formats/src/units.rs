@@ -1,9 +1,9 @@
-//! Values as Avro and Kafka Connect write them: times as numbers of a unit, decimals as bytes.
+//! Converts the logical values of Avro and Kafka Connect: times as counts of a unit, and decimals as bytes.
 
 use super::column::Column;
 
 pub(crate) fn mismatch(found: &str) -> String {
-    format!("it is {found}, which the column's type does not hold")
+    format!("it is {found}, which cannot be converted to the column's type")
 }
 
 /// Appends a whole number, which may be a time in ticks of which a second has so many. A DATE is in days.
@@ -32,7 +32,7 @@ pub(crate) fn push_integer(column: &mut Column, value: i64, ticks: Option<i64>) 
                 return Err(out_of_range());
             }
         }
-        _ => return Err(mismatch("a whole number")),
+        _ => return Err(mismatch("an integer")),
     }
     Ok(())
 }

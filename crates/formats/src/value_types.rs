@@ -1,7 +1,8 @@
-//! Which types a text can have without loss, and the one that all texts of a column have in common.
+//! Determines the types that can represent a text value losslessly, and the common type of a column's values.
 //!
-//! Invariant: a text has a type only if the formats read it as that type and nothing of it is lost. An id with a leading zero or with
-//! twenty digits, a 30th of February, a fraction of more digits than a double holds: none of them is a number or a date.
+//! Invariant: a value has a type only if the formats parse it as that type without loss. So an id with a
+//! leading zero or twenty digits, February 30, and a fraction with more digits than a double holds are
+//! neither numbers nor dates.
 
 use streamkeeper_types::schema::{DataType, TypeKind};
 use streamkeeper_types::text::number::trim;
@@ -25,11 +26,11 @@ const TIMESTAMP_LTZ: Types = 1 << 6;
 const ISO_TIMESTAMP: Types = 1 << 7;
 const ISO_TIMESTAMP_LTZ: Types = 1 << 8;
 
-/// So many digits are the same after a way through a double.
+/// The number of decimal digits that survive a round trip through a double.
 const DOUBLE_DIGITS: usize = 15;
 const MAX_PRECISION: usize = 38;
 
-/// Where a text stands: JSON says whether it is a number.
+/// Where a value occurs. JSON distinguishes numbers from strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
     /// A field of a CSV record may be of any type.
@@ -40,7 +41,7 @@ pub(crate) enum Place {
     JsonNumber,
 }
 
-/// How the times of a JSON text are written.
+/// The timestamp format of a JSON file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Times {
     /// All in one of the forms of Flink.
@@ -49,7 +50,7 @@ pub(crate) enum Times {
     Any,
 }
 
-/// What the texts of a column have in common.
+/// The types that are consistent with all values of a column so far.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     types: Types,

@@ -1,9 +1,9 @@
-//! What a person should know of the tables of a statement, found while it is planned.
+//! Collects warnings about a statement's tables during planning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Collects it. Copies share what they collect, and nothing is told twice.
+/// A set of planning warnings. Clones share it, and duplicates are dropped.
 #[derive(Debug, Clone, Default)]
 pub struct Warnings(Arc<Mutex<Found>>);
 

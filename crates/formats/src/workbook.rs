@@ -1,4 +1,5 @@
-//! Rows as a workbook (`.xlsx`): numbers are numbers there, dates are dates, and a text is never a formula.
+//! Writes rows as an Excel workbook (`.xlsx`). Numbers and dates keep their types, and a string never becomes
+//! a formula.
 
 use arrow::array::{Array, RecordBatch};
 use rust_xlsxwriter::{Format, Workbook, XlsxError};
@@ -8,13 +9,13 @@ use streamkeeper_types::schema::{Field, TypeKind};
 use crate::cells::{Cells, Column};
 use crate::print::cell_texts;
 
-/// So many rows have place on a sheet, the header among them.
+/// Maximum number of rows in a sheet, including the header.
 const MAX_ROWS: u32 = 1_048_576;
-/// So many characters have place in a cell.
+/// Maximum number of characters in a cell.
 const MAX_CHARS: usize = 32_767;
-/// A wider column is cut on the screen.
+/// Maximum display width of a column.
 const MAX_WIDTH: usize = 60;
-/// The number that 1970-01-01 has in a sheet.
+/// The serial date number of 1970-01-01.
 const EPOCH_DAYS: i64 = 25_569;
 /// The first of March 1900: earlier dates have no number that all programs agree on.
 const FIRST_DAY: i64 = 61;
@@ -30,7 +31,7 @@ pub(crate) struct WorkbookEncoder {
 }
 
 fn failed(error: XlsxError) -> OperatorError {
-    OperatorError::fatal(format!("rows cannot be written as a workbook: {error}"))
+    OperatorError::fatal(format!("cannot write rows as a workbook: {error}"))
 }
 
 impl WorkbookEncoder {
@@ -71,7 +72,8 @@ impl WorkbookEncoder {
     pub(crate) fn add(&mut self, batch: &RecordBatch) -> OperatorResult<()> {
         if batch.num_rows() as u64 + u64::from(self.row) > u64::from(MAX_ROWS) {
             return Err(OperatorError::fatal(format!(
-                "a sheet has place for {} rows, and the result has more: write it as .csv or .parquet, or add a LIMIT",
+                "a sheet holds at most {} rows, and the result has more: write it as .csv or \
+                 .parquet, or add a LIMIT",
                 MAX_ROWS - 1
             )));
         }
@@ -89,7 +91,8 @@ impl WorkbookEncoder {
                     (Some(number), _) => sheet.write_number_with_format(line, column, number, format),
                     (None, _) if text.chars().count() > MAX_CHARS => {
                         return Err(OperatorError::fatal(format!(
-                            "column `{}`: a cell has place for {MAX_CHARS} characters, and a text is longer: write it as .csv or .parquet",
+                            "column `{}`: a cell holds at most {MAX_CHARS} characters, and a string \
+                             is longer: write it as .csv or .parquet",
                             self.columns[at].name
                         )));
                     }

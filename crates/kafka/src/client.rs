@@ -1,4 +1,5 @@
-//! Who leads what, and requests to those brokers: one connection to each, all calls by one thread.
+//! A blocking Kafka client: looks up partition leaders and sends requests to them. It keeps one connection
+//! per broker, and is used from one thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,18 +11,18 @@ use crate::records::ProducerId;
 use crate::settings::Settings;
 use crate::{Code, Error, TopicId, TopicPartition};
 
-/// Between two attempts.
+/// The delay between retries.
 pub(crate) const BACKOFF: Duration = Duration::from_millis(100);
 
-/// Whoever waits is told why after this long, and from then on as often as the second duration says.
+/// While retrying, the reason is reported after the first duration, and then at intervals of the second.
 const TELL_AFTER: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(30));
 
-/// Stands for the offset of the first record that there is when it is read.
+/// Placeholder for the earliest offset, resolved when the partition is read.
 pub const EARLIEST: i64 = -2;
-/// Stands for the offset behind the last record that there is when it is read.
+/// Placeholder for the end offset, resolved when the partition is read.
 pub const LATEST: i64 = -1;
 
-/// What offset to look for.
+/// The offset to look up: earliest, latest, or by timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum At {
     /// The first record that there is.
@@ -32,7 +33,7 @@ pub enum At {
     Time(i64),
 }
 
-/// A partition as the brokers know it at the moment.
+/// The current metadata of a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Partition {
     /// Which one.
@@ -55,10 +56,10 @@ impl Partition {
     }
 }
 
-/// Told what is waited for.
+/// A callback that receives the reason for a long wait.
 pub type OnWait = Box<dyn Fn(&str) + Send + Sync>;
 
-/// A cluster.
+/// A client for one Kafka cluster.
 pub struct Client {
     pub(crate) settings: Settings,
     /// Whether asking for a topic may create it: who reads a misspelt one is to be told.
@@ -114,7 +115,7 @@ impl Client {
                 Err(error) => failed = failed.or(Some(error)),
             }
         }
-        Err(failed.unwrap_or_else(|| Error::Settings("there is no server of Kafka to ask".into())))
+        Err(failed.unwrap_or_else(|| Error::Settings("no Kafka bootstrap server is configured".into())))
     }
 
     /// The connection to a broker.
@@ -215,7 +216,7 @@ impl Client {
                 Err(error) if error.may_pass() && start.elapsed() < self.limit(&error) => {
                     if start.elapsed() >= tell_at {
                         tell_at += again;
-                        (self.on_wait)(&format!("{error}; trying again for up to {:?}", self.limit(&error)));
+                        (self.on_wait)(&format!("{error}; retrying for up to {:?}", self.limit(&error)));
                     }
                     std::thread::sleep(BACKOFF);
                 }
@@ -387,7 +388,7 @@ impl Client {
             };
             match messages::init_producer_id_answer(&answer)? {
                 (Code::NONE, producer) => Ok(producer),
-                (code, _) => Err(Error::refused("begin to write", code)),
+                (code, _) => Err(Error::refused("initialize the producer id", code)),
             }
         })
     }
@@ -404,7 +405,7 @@ impl Client {
             let answer = client.call(coordinator, messages::add_partitions(id, producer, partitions))?;
             match messages::codes_answer(&answer)? {
                 Code::NONE => Ok(()),
-                code => Err(Error::refused("write to partitions in a transaction", code)),
+                code => Err(Error::refused("add partitions to a transaction", code)),
             }
         })
     }

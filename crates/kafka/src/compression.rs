@@ -1,4 +1,4 @@
-//! The four ways in which record batches are compressed.
+//! The compression codecs for record batches: gzip, Snappy, LZ4 and zstd.
 
 use std::io::{self, Read, Write};
 
@@ -7,14 +7,14 @@ use flate2::write::GzEncoder;
 
 use crate::Error;
 
-/// What a batch may have when it is decompressed: many times what a broker takes.
+/// Maximum decompressed size of a batch, many times what a broker accepts.
 const MAX_BYTES: u64 = 256 << 20;
-/// How Kafka's Java client begins what it has compressed with Snappy, before two version numbers.
+/// The magic bytes of the Java client's Snappy framing. Two version numbers follow.
 const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const SNAPPY_HEADER: usize = 16;
 const SNAPPY_BLOCK: usize = 32 << 10;
 
-/// `compression.type`.
+/// The value of `compression.type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
     /// None.
@@ -81,7 +81,7 @@ impl Compression {
             }
         };
         decompressed
-            .map_err(|e| Error::Malformed(format!("records compressed with {self:?} are damaged: {e}")))
+            .map_err(|e| Error::Malformed(format!("records compressed with {self:?} are corrupt: {e}")))
     }
 }
 

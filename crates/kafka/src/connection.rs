@@ -1,4 +1,4 @@
-//! One broker: requests go out, answers come back in their order.
+//! A connection to one broker. Responses arrive in request order.
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::settings::Settings;
 use crate::wire::{Reader, Writer};
 use crate::{Code, Error};
 
-/// A longer answer is taken for one of something else than Kafka.
+/// Maximum response size. A larger length means that the peer is not a Kafka broker.
 const MAX_ANSWER: usize = 1 << 30;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -62,7 +62,10 @@ impl Connection {
         let answer = self.call(Api::SaslHandshake.request(Writer::default().text(&sasl.mechanism)))?;
         let code = Code(Reader(&answer).i16()?);
         if code != Code::NONE {
-            return Err(Error::refused(format!("log in to {} by {}", self.address, sasl.mechanism), code));
+            return Err(Error::refused(
+                format!("authenticate to {} with {}", self.address, sasl.mechanism),
+                code,
+            ));
         }
         let mut lifetime = Duration::ZERO;
         sasl.run(|message| {
@@ -82,7 +85,7 @@ impl Connection {
         let code = Code(answer.i16()?);
         let said = answer.optional_text()?.map_or_else(String::new, |said| format!(" ({said})"));
         if code != Code::NONE {
-            return Err(Error::refused(format!("log in to {}{said}", self.address), code));
+            return Err(Error::refused(format!("authenticate to {}{said}", self.address), code));
         }
         let message = answer.optional_bytes()?.unwrap_or_default().to_vec();
         Ok((message, Duration::from_millis(answer.i64()?.clamp(0, i64::from(i32::MAX)) as u64)))
@@ -140,7 +143,7 @@ impl Connection {
                 Ok(answer)
             }
             _ => Err(Error::Malformed(format!(
-                "{} does not answer as Kafka does (is it another port, or does it expect TLS?)",
+                "{} did not respond with the Kafka protocol (is the port wrong, or does it expect TLS?)",
                 self.address
             ))),
         }
@@ -149,7 +152,9 @@ impl Connection {
     fn read(&mut self, into: &mut [u8]) -> Result<(), Error> {
         self.stream.read_exact(into).map_err(|e| {
             let reason = match e.kind() {
-                io::ErrorKind::WouldBlock => io::Error::new(io::ErrorKind::TimedOut, "no answer in time"),
+                io::ErrorKind::WouldBlock => {
+                    io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response")
+                }
                 io::ErrorKind::UnexpectedEof => {
                     io::Error::new(io::ErrorKind::ConnectionReset, "the broker has closed the connection")
                 }

@@ -1,11 +1,11 @@
-//! What can go wrong, and whether it passes.
+//! Kafka client errors, and whether they can be retried.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
 
 use crate::codes::{CODES, Row};
 
-/// Why something could not be had from Kafka.
+/// An error from a Kafka operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No connection, or a broken one.
@@ -17,7 +17,7 @@ pub enum Error {
         reason: io::Error,
     },
     /// A server that gives tokens for Kafka has none just now.
-    #[error("no token for Kafka from {server}: {reason}")]
+    #[error("cannot get an OAuth token for Kafka from {server}: {reason}")]
     NoToken {
         /// Its URL.
         server: String,
@@ -81,7 +81,7 @@ impl Error {
     }
 }
 
-/// What helps after a refusal.
+/// How to recover from an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
     /// To ask again, maybe another broker.
@@ -98,7 +98,7 @@ pub struct Code(pub i16);
 
 impl Code {
     pub(crate) const NONE: Self = Self(0);
-    /// The offset is before the first record or behind the last.
+    /// The offset is before the first record or after the last.
     pub const OFFSET_OUT_OF_RANGE: Self = Self(1);
     pub(crate) const UNKNOWN_TOPIC_OR_PARTITION: Self = Self(3);
     pub(crate) const LEADER_NOT_AVAILABLE: Self = Self(5);

@@ -1,16 +1,16 @@
-//! A Kafka client for a stream engine. It hands out whole record batches, so that their values can become columns, and a transaction of
-//! it can be committed by another process, which an exactly-once sink needs.
+//! A Kafka client for a stream processor. It returns whole record batches, so that their values can be
+//! decoded into columns. A transaction can be committed by another process, as an exactly-once sink requires.
 //!
-//! - [`settings`]: Kafka's own properties, as users know them
-//! - [`client`]: who leads what, and requests to those brokers
-//! - [`consumer`]: reads partitions, with a thread for each broker
-//! - [`producer`]: writes records, in transactions if asked to
-//! - [`records`]: record batches as bytes
-//! - [`error`]: what can go wrong, over `codes`, what brokers answer and what helps
-//! - `messages` over `wire`: requests and answers; `connection`: one broker, `tls`, `sasl` with the tokens of `oauth`
+//! - [`settings`]: the standard Kafka client properties
+//! - [`client`]: leader lookup, and requests to brokers
+//! - [`consumer`]: reads partitions, with one thread per broker
+//! - [`producer`]: writes records, optionally in transactions
+//! - [`records`]: the record batch format
+//! - [`error`]: errors, based on the broker error codes in `codes`
+//! - `messages` and `wire`: requests and responses; `connection`: one broker, with `tls`, `sasl` and `oauth`
 //!
-//! Requests are of the last versions without tagged fields, which Kafka 2.1 to 4.x speak; those that tell topics of the same name apart are
-//! newer, and sent to brokers that know them. All calls block, with time limits.
+//! Requests use the last API versions without tagged fields, which Kafka 2.1 to 4.x support. Requests with
+//! topic ids are newer, and are sent only to brokers that support them. All calls block, with timeouts.
 
 pub mod client;
 mod codes;
@@ -31,7 +31,8 @@ mod wire;
 
 pub use error::{Code, Error, Remedy};
 
-/// What tells a topic from another one of the same name: brokers from 2.8 on give each topic that is made an id.
+/// The unique id that brokers since 2.8 assign to each topic. It distinguishes a recreated topic from its
+/// predecessor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TopicId(pub u128);
 

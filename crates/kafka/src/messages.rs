@@ -1,4 +1,4 @@
-//! The requests that are sent, and what their answers say.
+//! Encodes Kafka requests and decodes their responses.
 
 use std::ops::{Deref, Range};
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use crate::records::ProducerId;
 use crate::wire::{Reader, Writer};
 use crate::{Code, Error, TopicId, TopicPartition};
 
-/// A request's kind. Its version is the last one without tagged fields, but for those that need what only later ones have.
+/// A Kafka API. Each uses its last version without tagged fields, unless it needs a feature of a later
+/// version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::enum_variant_names, reason = "ApiVersions is Kafka's name")]
 pub(crate) enum Api {
@@ -137,7 +138,7 @@ pub(crate) fn api_versions_answer(answer: &[u8]) -> Result<Vec<(i16, i16, i16)>,
     let mut answer = Reader(answer);
     match Code(answer.i16()?) {
         Code::NONE => answer.list(|answer| Ok((answer.i16()?, answer.i16()?, answer.i16()?))),
-        code => Err(Error::refused("ask for the broker's version", code)),
+        code => Err(Error::refused("query the broker's API versions", code)),
     }
 }
 
@@ -241,7 +242,7 @@ pub(crate) struct FetchLimits {
     pub(crate) read_committed: bool,
 }
 
-/// From where on to read a partition.
+/// One partition of a fetch request, with its offset.
 #[derive(Debug, Clone)]
 pub(crate) struct Wanted {
     pub(crate) place: TopicPartition,
@@ -289,7 +290,7 @@ pub(crate) struct FetchedPartition {
     pub(crate) records: Part,
 }
 
-/// A part of an answer, which is not copied out of it.
+/// A zero-copy slice of a response.
 #[derive(Debug, Clone)]
 pub struct Part {
     answer: Arc<Vec<u8>>,
@@ -373,7 +374,7 @@ pub(crate) fn offset_fetch_answer(answer: &[u8]) -> Result<Vec<(TopicPartition, 
     }
 }
 
-/// What a group has committed of a partition.
+/// A group's committed offset for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Committed {
     /// Of the next record to read.
@@ -382,7 +383,7 @@ pub struct Committed {
     pub topic_id: Option<TopicId>,
 }
 
-/// Stands before the topic's id in what a group may note beside an offset.
+/// The prefix of the topic id in a committed offset's metadata.
 const TOPIC_ID: &str = "topic-id:";
 
 pub(crate) fn offset_commit(group: &str, offsets: &[(TopicPartition, Committed)]) -> Request {
@@ -401,7 +402,7 @@ pub(crate) fn codes_answer(answer: &[u8]) -> Result<Code, Error> {
     Ok(codes.into_iter().map(|(_, code)| code).find(|code| *code != Code::NONE).unwrap_or(Code::NONE))
 }
 
-/// Whom a coordinator is for.
+/// The type of a coordinator: group or transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Coordinated {
     Group = 0,

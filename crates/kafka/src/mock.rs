@@ -1,4 +1,4 @@
-//! A broker that answers what a test wants to hear: a real one cannot be made to.
+//! A mock broker with scripted responses, for cases that a real broker cannot be made to produce.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
@@ -9,7 +9,7 @@ use crate::records::batches;
 use crate::settings::Settings;
 use crate::wire::{Reader, Writer};
 
-/// A topic `t` at a broker of its own.
+/// A mock broker with one topic, `t`.
 #[derive(Clone)]
 pub(crate) struct Mock {
     pub(crate) address: String,

@@ -1,4 +1,5 @@
-//! Tokens for OAUTHBEARER: one that was given, or those of an endpoint, each of which serves for the most of its life.
+//! Provides OAUTHBEARER tokens: either a configured token, or tokens from an OAuth endpoint, each reused for
+//! most of its lifetime.
 
 use std::fmt::Display;
 use std::io;
@@ -18,11 +19,11 @@ use crate::sasl::option;
 use crate::settings::{Properties, invalid};
 use crate::tls::Tls;
 
-/// How long an endpoint may take, and how long its answer may be.
+/// Timeout of a request to the token endpoint.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 
-/// Shared by all connections with the same settings.
+/// A token cache, shared by all connections with the same settings.
 #[derive(Clone)]
 pub(crate) struct Tokens(Arc<Shared>);
 
@@ -48,7 +49,8 @@ struct Token {
     ends: Instant,
 }
 
-/// The classes by which Java's client is told where its tokens come from, without their packages, of which there were several.
+/// The Java client's properties that select a token provider, with the accepted class names. Packages are
+/// omitted, because they vary between versions.
 const CLASSES: [(&str, &[&str]); 2] = [
     (
         "sasl.login.callback.handler.class",
@@ -66,7 +68,11 @@ impl Tokens {
         for (name, known) in CLASSES {
             let is_known = |class: &&str| known.contains(&class.rsplit('.').next().unwrap_or_default());
             if let Some(class) = p.get(name).filter(|class| !is_known(class)) {
-                return Err(invalid(name, class, &format!("one of Kafka's own: {}", known.join(", "))));
+                return Err(invalid(
+                    name,
+                    class,
+                    &format!("one of Kafka's built-in classes: {}", known.join(", ")),
+                ));
             }
         }
         let of = |name: &str, given: Option<&str>| option(jaas, name).or(given.map(str::to_owned));
@@ -129,7 +135,7 @@ impl Tokens {
                 Ok(text)
             }
             (Err(error), Some(token)) if now < token.ends => {
-                tracing::warn!("{error}; the last token still holds");
+                tracing::warn!("{error}; using the previous token, which is still valid");
                 Ok(token.text.clone())
             }
             (Err(error), _) => Err(error),
@@ -140,8 +146,9 @@ impl Tokens {
 /// A new token, and for how long it holds.
 fn ask(server: &Server, body: &str) -> Result<(String, Duration), Error> {
     let later = |reason: String| Error::NoToken { server: server.to_string(), reason };
-    let never =
-        |reason: &dyn Display| Error::Settings(format!("{server} gives no token for Kafka: {reason}"));
+    let never = |reason: &dyn Display| {
+        Error::Settings(format!("cannot get an OAuth token for Kafka from {server}: {reason}"))
+    };
     let asked = server.ask(Method::POST, "", "application/x-www-form-urlencoded", body.to_owned());
     let answer = asked.map_err(|error| match error.may_pass() {
         true => later(error.reason.to_string()),
@@ -155,7 +162,7 @@ fn ask(server: &Server, body: &str) -> Result<(String, Duration), Error> {
     let answer: Option<Value> = serde_json::from_slice(&answer.body).ok();
     let token = answer.as_ref().and_then(|answer| answer.get("access_token")?.as_str());
     let token = token
-        .ok_or_else(|| Error::Malformed(format!("the answer of {server} has no access_token for Kafka")))?;
+        .ok_or_else(|| Error::Malformed(format!("the response of {server} has no access_token for Kafka")))?;
     let of_answer = || answer.as_ref()?.get("expires_in")?.as_f64();
     let life = left(token).or_else(of_answer).unwrap_or_default();
     Ok((token.to_owned(), Duration::from_secs_f64(life.clamp(0.0, 365.0 * 24.0 * 3600.0))))

@@ -1,7 +1,8 @@
-//! Writes records to a topic, each once however often it has to be sent.
+//! An idempotent Kafka producer for one topic: retries do not duplicate records.
 //!
-//! Invariants: a leader has at most one request without an answer, and in it at most one batch of a partition, so that a partition's batches
-//! arrive in their order. A partition that has to wait, for a leader or for another try, holds up no other until `buffer.memory` is full.
+//! Invariants: each leader has at most one request in flight, with at most one batch per partition, so a
+//! partition's batches arrive in order. A partition that waits for a leader or a retry does not block the
+//! others until `buffer.memory` is full.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -13,14 +14,14 @@ use crate::records::{self, Builder, Header, ProducerId, later};
 use crate::settings::Settings;
 use crate::{Code, Error, TopicPartition};
 
-/// Around a record's key, value and headers in a batch, at most.
+/// Maximum overhead of a record in a batch, beyond its key, value and headers.
 const OVERHEAD: usize = 64;
-/// Brokers forget who was silent for days: after so long a producer becomes another one.
+/// After this idle time the producer gets a new id, because brokers expire ids that are idle for days.
 const SILENCE: Duration = Duration::from_secs(3600);
-/// How long to try to abort a transaction whose writer goes.
+/// Timeout for aborting a transaction when its writer closes.
 const ABORT_TIME: Duration = Duration::from_secs(5);
 
-/// A transaction that holds records, for whoever ends it.
+/// Identifies a non-empty transaction, so that any process can commit or abort it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transaction {
     /// The transactional id.
@@ -29,7 +30,7 @@ pub struct Transaction {
     pub producer: ProducerId,
 }
 
-/// Batches by the numbers of their partitions.
+/// Encoded batches with their partitions.
 type Batches = Vec<(TopicPartition, Vec<u8>)>;
 
 /// Writes records to one topic.
@@ -74,7 +75,7 @@ struct Partition {
     trouble: Option<Trouble>,
 }
 
-/// Why a partition's next batch waits.
+/// The retry state of a partition whose next batch is delayed.
 struct Trouble {
     since: Instant,
     again: Instant,
@@ -469,7 +470,7 @@ impl Producer {
         for (place, batch) in batches {
             let code = codes.iter().find(|(answered, _)| *answered == place).map(|(_, code)| *code);
             let code = code.ok_or_else(|| {
-                Error::Malformed(format!("a broker did not answer for {place}, to which it was sent records"))
+                Error::Malformed(format!("a broker's produce response has no result for {place}"))
             })?;
             self.answered(&place, batch, code)?;
         }

@@ -1,6 +1,6 @@
-//! Record batches, of the format that Kafka has had since 0.11.
+//! Encodes and decodes record batches in the format used since Kafka 0.11.
 //!
-//! Invariant: what is read of a damaged batch is an error, never other records.
+//! Invariant: a corrupt batch yields an error, never wrong records.
 
 use std::borrow::Cow;
 
@@ -8,11 +8,11 @@ pub use crate::compression::Compression;
 use crate::wire::{Reader, put_varint};
 use crate::{Code, Error};
 
-/// Bytes before what a batch's length counts.
+/// The number of leading bytes that a batch's length field does not count.
 const LENGTH_END: usize = 12;
-/// Where the part begins that the checksum is of.
+/// The offset at which the checksummed part of a batch starts.
 const CHECKED: usize = 21;
-/// Where the last record's offset is, counted from the first one's.
+/// The position of the `lastOffsetDelta` field.
 const LAST_OFFSET: usize = 23;
 /// Bytes before the first record.
 const HEADER: usize = 61;
@@ -21,7 +21,7 @@ const LOG_APPEND_TIME: i16 = 1 << 3;
 const TRANSACTIONAL: i16 = 1 << 4;
 const CONTROL: i16 = 1 << 5;
 
-/// Who writes, so that a broker can tell a record that was sent twice.
+/// A producer's id and epoch, with which a broker detects duplicate records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerId {
     /// Given by the broker.
@@ -31,7 +31,7 @@ pub struct ProducerId {
 }
 
 impl ProducerId {
-    /// Of nobody: a record that is sent twice may be there twice.
+    /// No producer id: a record that is sent twice may be stored twice.
     pub(crate) const NONE: Self = Self { id: -1, epoch: -1 };
 }
 
@@ -57,7 +57,7 @@ impl PartialEq for Reader<'_> {
 
 impl Eq for Reader<'_> {}
 
-/// A name and a value that stand beside a record's own.
+/// A record header: a name and an optional value.
 pub type Header<'a> = (&'a str, Option<&'a [u8]>);
 
 impl<'a> Record<'a> {
@@ -71,14 +71,14 @@ impl<'a> Record<'a> {
         let mut headers = Vec::new();
         for _ in 0..count {
             let name = std::str::from_utf8(rest.var_bytes()?.unwrap_or_default());
-            let name = name.map_err(|_| Error::Malformed("the name of a header is no UTF-8".into()))?;
+            let name = name.map_err(|_| Error::Malformed("a header name is not valid UTF-8".into()))?;
             headers.push((name, rest.var_bytes()?));
         }
         Ok(headers)
     }
 }
 
-/// One batch, without its records.
+/// A record batch whose records have not been decoded.
 #[derive(Debug, Clone, Copy)]
 pub struct Batch<'a> {
     base_offset: i64,
@@ -213,7 +213,7 @@ impl<'a> Batch<'a> {
         match Compression::from_attributes(self.attributes) {
             Some(Compression::None) => Ok(Cow::Borrowed(self.payload)),
             Some(compression) => compression.decompress(self.payload).map(Cow::Owned),
-            None => Err(Error::Malformed("records are compressed in a way that is not known".into())),
+            None => Err(Error::Malformed("records use an unknown compression type".into())),
         }
     }
 
@@ -236,7 +236,7 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Leaves out what transactions wrote that were aborted, and the marks at their ends.
+/// Filters out the records of aborted transactions, and transaction markers.
 #[derive(Debug, Default)]
 pub struct Committed {
     /// Producers with the offsets at which their aborted transactions begin, the first one last.
@@ -304,7 +304,7 @@ pub(crate) fn described(batch: &[u8], code: Code) -> String {
         };
         if code == Code::INVALID_TIMESTAMP {
             let first = all.iter().map(|record| record.timestamp).min()?;
-            text += &format!(" of the times from {first} to {} ms since 1970", batch.max_timestamp);
+            text += &format!(" with timestamps from {first} to {} ms since 1970", batch.max_timestamp);
         }
         let without_key = all.iter().find(|record| record.key.is_none());
         if let Some(record) = without_key.filter(|_| code == Code::INVALID_RECORD && all.len() > 1) {

@@ -1,4 +1,4 @@
-//! Telling a broker who one is: PLAIN, SCRAM and OAUTHBEARER.
+//! SASL authentication to a broker: PLAIN, SCRAM and OAUTHBEARER.
 
 use std::num::NonZeroU32;
 
@@ -42,9 +42,10 @@ impl Sasl {
         let is_oauth = mechanism == "OAUTHBEARER";
         if if is_oauth { tokens.is_none() } else { user.is_none() || password.is_none() } {
             return Err(Error::Settings(format!(
-                "Kafka's property 'sasl.jaas.config' does not have what {mechanism} needs: {}",
+                "Kafka's property 'sasl.jaas.config' lacks the settings that {mechanism} requires: {}",
                 if is_oauth {
-                    "clientId=\"…\" and clientSecret=\"…\", beside the property 'sasl.oauthbearer.token.endpoint.url'"
+                    "clientId=\"…\" and clientSecret=\"…\", together with the property \
+                     'sasl.oauthbearer.token.endpoint.url'"
                 } else {
                     "username=\"…\" and password=\"…\""
                 }
@@ -71,11 +72,11 @@ impl Sasl {
 
     /// RFC 5802, without a channel binding.
     fn scram(&self, is_512: bool, mut ask: impl FnMut(&[u8]) -> Result<Vec<u8>, Error>) -> Result<(), Error> {
-        let wrong = || Error::Malformed("the broker's answer to SCRAM is malformed".into());
+        let wrong = || Error::Malformed("the broker's SCRAM response is malformed".into());
         let mut nonce = [0u8; 24];
         SystemRandom::new()
             .fill(&mut nonce)
-            .map_err(|_| Error::Malformed("there is no random number".into()))?;
+            .map_err(|_| Error::Malformed("the system's random number generator failed".into()))?;
         let nonce: String = nonce.iter().map(|byte| format!("{byte:02x}")).collect();
         let user = self.user.replace('=', "=3D").replace(',', "=2C");
         let first = format!("n={user},r={nonce}");
@@ -113,7 +114,9 @@ impl Sasl {
             format!("v={}", STANDARD.encode(sign(server_key.as_ref(), signed.as_bytes()).as_ref()));
         if answer != expected.as_bytes() {
             return Err(Error::Malformed(
-                "the broker does not know the password itself: it is another one's".into(),
+                "SCRAM authentication failed: the broker's signature is invalid; check the broker's \
+                 address"
+                    .into(),
             ));
         }
         Ok(())
@@ -153,7 +156,9 @@ fn extensions(jaas: &str) -> Result<String, Error> {
             !name.is_empty() && name != "auth" && name.bytes().all(|byte| byte.is_ascii_alphabetic());
         if !is_name || value.contains(|c: char| c.is_control() && !c.is_ascii_whitespace()) {
             return Err(Error::Settings(format!(
-                "'{BEGIN}{name}' in Kafka's property 'sasl.jaas.config' is not a name of letters with a text"
+                "'{BEGIN}{name}' in Kafka's property 'sasl.jaas.config' is not a valid SASL \
+                 extension: the name must consist of letters and not be 'auth', and the value must \
+                 not contain control characters"
             )));
         }
         found.push_str(&format!("\x01{name}={value}"));

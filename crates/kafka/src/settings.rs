@@ -1,4 +1,4 @@
-//! Kafka's own properties, by the names and with the defaults that its users know.
+//! Parses the standard Kafka client properties, with their usual names and defaults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use crate::compression::Compression;
 use crate::sasl::Sasl;
 use crate::tls::Tls;
 
-/// How to reach a cluster, and what to ask of it.
+/// Connection, consumer and producer settings for a Kafka cluster.
 #[derive(Clone)]
 pub struct Settings {
     /// `bootstrap.servers`.
@@ -62,7 +62,7 @@ pub struct Settings {
     pub(crate) sasl: Option<Sasl>,
 }
 
-/// Where to go on when the offset to read is gone.
+/// Where to continue when an offset is out of range (`auto.offset.reset`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reset {
     /// At the first record that there is.
@@ -71,7 +71,7 @@ pub enum Reset {
     Latest,
 }
 
-/// Properties that can have one value here: whoever gives it gets what they ask for.
+/// Properties with only one supported value, which is accepted silently.
 const FIXED: [(&str, &str); 4] = [
     ("allow.auto.create.topics", "false"),
     ("check.crcs", "true"),
@@ -79,7 +79,7 @@ const FIXED: [(&str, &str); 4] = [
     ("enable.auto.commit", "false"),
 ];
 
-/// Properties while they are read.
+/// Reads properties, and tracks which names are known.
 pub(crate) struct Properties<'a> {
     given: &'a BTreeMap<String, String>,
     known: Vec<&'static str>,
@@ -159,7 +159,11 @@ impl Settings {
             "all" | "-1" => -1,
             "1" => 1,
             other => {
-                return Err(invalid("acks", other, "all or 1: without an answer nobody knows what was lost"));
+                return Err(invalid(
+                    "acks",
+                    other,
+                    "all or 1: without acknowledgements, lost records cannot be detected",
+                ));
             }
         };
         let compression = p.get("compression.type").unwrap_or("none");
@@ -178,7 +182,8 @@ impl Settings {
         let sasl = if protocol.starts_with("SASL") {
             Some(sasl.ok_or_else(|| {
                 Error::Settings(
-                    "Kafka's property 'sasl.jaas.config' is missing, which has the user and the password"
+                    "Kafka's property 'sasl.jaas.config' is missing: it must contain the username \
+                     and the password"
                         .into(),
                 )
             })?)
@@ -271,7 +276,7 @@ mod tests {
             (
                 "acks",
                 "0",
-                "Invalid value for Kafka's property 'acks': '0' is not all or 1: without an answer nobody knows what was lost",
+                "Invalid value for Kafka's property 'acks': '0' is not all or 1: without acknowledgements, lost records cannot be detected",
             ),
             (
                 "bootstrap.servers",
@@ -281,7 +286,7 @@ mod tests {
             (
                 "security.protocol",
                 "SASL_SSL",
-                "Kafka's property 'sasl.jaas.config' is missing, which has the user and the password",
+                "Kafka's property 'sasl.jaas.config' is missing: it must contain the username and the password",
             ),
         ] {
             assert_eq!(settings(&[servers, (name, value)]).unwrap_err(), message);

@@ -1,4 +1,5 @@
-//! TLS to a broker: whom to trust, and who one is, as PEM.
+//! TLS settings for broker connections: the trusted CA certificates and the client certificate, in PEM
+//! format.
 
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -58,12 +59,12 @@ impl Tls {
             return Err(invalid(
                 "ssl.endpoint.identification.algorithm",
                 how,
-                "https: a broker has to show its name",
+                "https: hostname verification cannot be disabled",
             ));
         }
         if p.get("ssl.key.password").is_some() {
             return Err(Error::Settings(
-                "Kafka's property 'ssl.key.password' is not supported: give a key without one".into(),
+                "Kafka's property 'ssl.key.password' is not supported: use an unencrypted key".into(),
             ));
         }
         let text = |text: &str| Pem::Text(text.to_owned());
@@ -95,8 +96,8 @@ impl Tls {
         let wrong = |what: &str, e: &dyn std::fmt::Display| Error::Settings(format!("{what} for Kafka: {e}"));
         let system = || certificates::of_system().map(|path| Pem::File(path.to_string_lossy().into_owned()));
         let trusted = self.trusted.clone().or_else(system);
-        let trusted =
-            trusted.ok_or_else(|| wrong("no certificate is trusted", &"set 'ssl.truststore.location'"))?;
+        let trusted = trusted
+            .ok_or_else(|| wrong("no CA certificates were found", &"set 'ssl.truststore.location'"))?;
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(&trusted.read()?) {
             // A system's bundle may have some of a kind that is not known.
@@ -105,7 +106,7 @@ impl Tls {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|e| wrong("TLS cannot be had", &e))?
+            .map_err(|e| wrong("cannot initialize TLS", &e))?
             .with_root_certificates(roots);
         match &self.own {
             None => Ok(config.with_no_client_auth()),

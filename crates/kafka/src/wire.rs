@@ -1,6 +1,6 @@
-//! Numbers, texts and lists as Kafka's protocol has them.
+//! Encodes and decodes the primitive types of Kafka's protocol: integers, strings and arrays.
 //!
-//! In *flexible* versions of a request lengths have as few bytes as they need, and tagged fields may follow each structure.
+//! In *flexible* API versions, lengths are varints, and tagged fields may follow each structure.
 
 use crate::{Error, TopicId};
 
@@ -99,7 +99,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, value: i64) {
     out.push(rest as u8);
 }
 
-/// Reads an answer. What is cut short, or says impossible lengths, is an error.
+/// Decodes a response. Truncated input or an impossible length is an error.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
@@ -228,7 +228,7 @@ impl<'a> Reader<'a> {
             }
             shift += 7;
             if shift > 63 {
-                return Err(Error::Malformed("a number in a record of Kafka has too many bytes".into()));
+                return Err(Error::Malformed("a varint in a Kafka record is too long".into()));
             }
         }
     }
@@ -243,9 +243,9 @@ impl<'a> Reader<'a> {
 }
 
 fn not_utf8() -> Error {
-    Error::Malformed("an answer of Kafka holds a text that is no UTF-8".into())
+    Error::Malformed("a Kafka response contains a string that is not valid UTF-8".into())
 }
 
 fn short() -> Error {
-    Error::Malformed("an answer of Kafka ends too early".into())
+    Error::Malformed("a Kafka response is truncated".into())
 }

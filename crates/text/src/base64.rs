@@ -1,10 +1,10 @@
-//! Bytes as text in Base64, as Java writes and reads it.
+//! Base64 encoding and decoding, compatible with Java.
 
 use ::base64::Engine as _;
 use ::base64::engine::DecodePaddingMode;
 use ::base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD};
 
-/// Java passes over the bits that are too many in the last digit.
+/// Like Java, ignores excess bits in the last digit.
 const JAVA: GeneralPurpose = GeneralPurpose::new(
     &::base64::alphabet::STANDARD,
     GeneralPurposeConfig::new()

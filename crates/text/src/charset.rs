@@ -1,7 +1,7 @@
-//! Text in the encodings that programs wrote before Unicode: Windows-1252 of Western offices, Shift_JIS, and others.
+//! Decodes legacy encodings such as Windows-1252 and Shift_JIS.
 //!
-//! Invariant: a text in UTF-8 stays as it is, whatever it was said to be. All of these encodings write ASCII as ASCII, so the first other
-//! character tells which of the two a text is.
+//! Invariant: UTF-8 input is unchanged, whatever encoding was declared. All these encodings are
+//! ASCII-compatible, so the first non-ASCII character decides between the two.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
 use encoding_rs::{CoderResult, Decoder, Encoding, UTF_8};
 
-/// What is taken of the input at a time.
+/// The number of bytes read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// The encoding of a text.
@@ -17,7 +17,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub struct Charset(&'static Encoding);
 
 impl Charset {
-    /// That of a text which is Unicode. One in UTF-16 is known by its first bytes.
+    /// The charset of Unicode text. UTF-16 is detected from its first bytes.
     pub const UTF_8: Self = Self(UTF_8);
 
     /// The encoding of this name, as the Web and Java know it.
@@ -67,7 +67,7 @@ enum State {
     Other(Box<Decoder>),
 }
 
-/// Reads a text in an encoding, or in UTF-8, and gives UTF-8.
+/// Converts text in a given encoding, or in UTF-8, to UTF-8.
 pub struct CharsetReader<R> {
     input: R,
     charset: Charset,

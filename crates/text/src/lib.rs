@@ -1,14 +1,14 @@
-//! The first step of whatever is read as text: files as editors, spreadsheets and shells save them.
+//! Decodes text files as editors, spreadsheets and shells save them. All text input starts here.
 //!
-//! UTF-8 stays as it is, without its byte order mark. UTF-16 becomes UTF-8. Anything else is read by those who know its [`Charset`]; for
-//! others it is an error that says where the text is another one and what helps.
+//! UTF-8 is unchanged, except that a byte order mark is removed. UTF-16 is converted to UTF-8. Other
+//! encodings need a [`Charset`]; without one, the error gives the position of the invalid byte and a remedy.
 //!
-//! - [`read`], [`read_file`]: a whole text, up to a limit
-//! - [`encoding`], [`Utf16Reader`]: a text of any length, as it comes
-//! - [`Charset`], [`CharsetReader`]: a text that is no Unicode
-//! - [`base64`]: bytes as text
-//! - [`visible`], [`one_line`]: a text that a terminal or a log can take
-//! - [`NotUtf8`]: the place of a byte that is no UTF-8, for a person
+//! - [`read`], [`read_file`]: read a whole text, up to a limit
+//! - [`encoding`], [`Utf16Reader`]: streaming detection and conversion
+//! - [`Charset`], [`CharsetReader`]: legacy encodings
+//! - [`base64`]: Base64
+//! - [`visible`], [`one_line`]: escape text for terminals and logs
+//! - [`NotUtf8`]: the error for invalid UTF-8
 
 pub mod base64;
 mod charset;
@@ -23,7 +23,7 @@ pub use charset::{Charset, CharsetReader};
 pub use utf16::Utf16Reader;
 pub use visible::{Visible, one_line, visible};
 
-/// How the characters of a text are stored.
+/// A Unicode encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
     /// As it is needed.
@@ -34,7 +34,7 @@ pub enum Encoding {
     Utf16Be,
 }
 
-/// So many bytes of a text tell its encoding.
+/// The number of leading bytes needed to detect the encoding.
 pub const START_BYTES: usize = 4;
 
 /// How a text that begins with `start` is encoded, and how many bytes of that are its byte order mark.
@@ -101,7 +101,7 @@ pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
     decode(bytes.clone()).map_or(bytes, String::into_bytes)
 }
 
-/// Where a text stops to be UTF-8. It shows no more of the text, which may be a secret, than the one byte.
+/// The position of the first invalid UTF-8 byte. It shows only that byte, because the text may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotUtf8 {
     /// From the start of the text.
@@ -147,7 +147,7 @@ impl std::error::Error for NotUtf8 {}
 
 /// The character of a byte over 0x7F in the code page of Western Windows; Latin-1 is the same from 0xA0 on.
 fn windows_1252(byte: u8) -> Option<char> {
-    /// From 0x80; blanks stand for bytes that are no character.
+    /// The Windows-1252 characters from 0x80; spaces stand for unassigned bytes.
     const HIGH: &str = "€ ‚ƒ„…†‡ˆ‰Š‹Œ Ž  ‘’“”•–—˜™š›œ žŸ";
     match byte {
         0x80..0xa0 => HIGH.chars().nth(usize::from(byte - 0x80)).filter(|character| *character != ' '),

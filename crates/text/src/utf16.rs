@@ -1,13 +1,13 @@
-//! UTF-16 as UTF-8, while it is read.
+//! Streaming conversion from UTF-16 to UTF-8.
 
 use std::io::{self, Read};
 
 use crate::Encoding;
 
-/// What is taken of the input at a time.
+/// The number of bytes read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Reads UTF-16 and gives UTF-8. What is half of a character becomes U+FFFD, as in Java.
+/// Converts UTF-16 to UTF-8. An incomplete character becomes U+FFFD, as in Java.
 pub struct Utf16Reader<R> {
     input: R,
     is_big_endian: bool,

@@ -1,6 +1,7 @@
-//! Texts that anybody may have written, for terminals and logs, which obey control characters.
+//! Escapes control characters in untrusted text, for terminals and logs.
 //!
-//! Invariant: what comes out has none of them but the ends of lines and tabs that are allowed. Of JSON it is the same JSON.
+//! Invariant: the output has no control characters except the allowed line ends and tabs. JSON input remains
+//! equivalent JSON.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
@@ -15,7 +16,7 @@ pub fn one_line(text: &str) -> Cow<'_, str> {
     escaped(text, char::is_control)
 }
 
-/// Writes to a terminal what others have written, so that it obeys none of it.
+/// A writer that escapes control characters, so that a terminal does not interpret untrusted text.
 pub struct Visible<W>(pub W);
 
 impl<W: Write> Write for Visible<W> {

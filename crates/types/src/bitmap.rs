@@ -1,4 +1,4 @@
-//! Bitmaps as text: `{1,3,4294967295}`.
+//! Formats bitmaps as text: `{1,3,4294967295}`.
 
 use roaring::RoaringBitmap;
 

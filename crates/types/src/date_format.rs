@@ -1,6 +1,8 @@
-//! Java's patterns for dates and times: `DateTimeFormatter` for timestamps, `SimpleDateFormat` for texts and seconds.
+//! Java's date and time patterns: `DateTimeFormatter` for timestamps, and `SimpleDateFormat` for strings and
+//! epoch seconds.
 //!
-//! Invariant: a compiled pattern has only letters that can be written; English names, weeks that start on Sunday.
+//! Invariant: a compiled pattern contains only letters that can be formatted. Names are English, and weeks
+//! start on Sunday.
 
 use std::fmt::Write as _;
 use std::iter::Peekable;
@@ -95,7 +97,7 @@ impl Pattern {
         let mut chars = pattern.chars().peekable();
         let items = Self::items(&mut chars, style, 0)?;
         if chars.next().is_some() {
-            return Err(format!("the pattern '{pattern}' closes a bracket that it does not open"));
+            return Err(format!("the pattern '{pattern}' has an unmatched closing bracket"));
         }
         let resolution = resolution(&items);
         Ok(Self { items, style, resolution })
@@ -116,7 +118,7 @@ impl Pattern {
             match c {
                 '[' if bracket => {
                     if depth == 16 {
-                        return Err("more than 16 brackets within each other".into());
+                        return Err("brackets are nested more than 16 deep".into());
                     }
                     items.push(Item::Optional(Self::items(chars, style, depth + 1)?));
                     chars.next();
@@ -127,7 +129,7 @@ impl Pattern {
                         Some('\'') if chars.next_if_eq(&'\'').is_some() => text.push('\''),
                         Some('\'') => break,
                         Some(c) => text.push(c),
-                        None => return Err("the pattern has a quote that does not end".into()),
+                        None => return Err("the pattern has an unterminated quote".into()),
                     }
                 },
                 '{' | '}' | '#' if style == Style::Formatter => {

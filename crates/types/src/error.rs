@@ -1,6 +1,7 @@
-//! What can be wrong with a table: its definition, found while a job is planned, or its rows, when they become records.
+//! Connector errors: invalid table definitions found during planning, and failed conversions between rows and
+//! records.
 
-/// Why a table cannot be read from or written to as it is defined, or its rows are not what a record wants.
+/// An invalid table definition, or a row that cannot be converted to a record.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectorError {
     /// The definition asks for something that is not there, or is not supported.
@@ -47,7 +48,7 @@ pub enum ConnectorError {
         row: usize,
     },
     /// A value that a type does not hold.
-    #[error("column `{column}`: {value} is beyond what {data_type} holds")]
+    #[error("column `{column}`: {value} is out of range for {data_type}")]
     OutOfRange {
         /// The column, with those around it.
         column: String,

@@ -1,4 +1,4 @@
-//! What a query wants of a table's rows, as far as a source may use it to leave out others: the query filters them again.
+//! Filters pushed down to a source. The source may use them to skip rows; the query evaluates them again.
 
 use arrow::array::{Array, ArrayRef, Scalar};
 use arrow::compute::kernels::cmp::{gt, gt_eq, lt, lt_eq};
@@ -19,7 +19,7 @@ pub enum Comparison {
     GreaterOrEqual,
 }
 
-/// A condition that all rows fulfil that a query wants: `column < value`.
+/// A predicate that every row of the query's result satisfies: `column < value`.
 #[derive(Debug, Clone)]
 pub struct Filter {
     /// As an index into the physical columns.

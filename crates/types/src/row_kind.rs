@@ -1,4 +1,4 @@
-//! The kinds of a changelog's rows, as Flink numbers them.
+//! Changelog row kinds, numbered as in Flink's `RowKind`.
 
 /// The name of the last column of a changelog: Int8, 0 `+I`, 1 `-U`, 2 `+U`, 3 `-D`.
 pub const ROW_KIND_COLUMN: &str = "$row_kind";
@@ -7,7 +7,7 @@ pub const ROW_KIND_COLUMN: &str = "$row_kind";
 pub const INSERT: i8 = 0;
 /// `-U`: a row as it was before an update.
 pub const UPDATE_BEFORE: i8 = 1;
-/// `+U`: the same row after it.
+/// `+U`: a row as it is after an update.
 pub const UPDATE_AFTER: i8 = 2;
-/// `-D`: a row that is gone.
+/// `-D`: a deleted row.
 pub const DELETE: i8 = 3;

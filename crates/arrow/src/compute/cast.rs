@@ -1,6 +1,6 @@
-//! Casts between the types that a query widens, narrows, or looks at as numbers.
+//! Numeric cast kernels: widening, narrowing, and reinterpreting a type as its underlying number.
 //!
-//! Invariant: a number that the other type does not have becomes NULL.
+//! Invariant: a value that the target type cannot represent becomes NULL.
 
 use std::sync::Arc;
 
@@ -85,7 +85,7 @@ fn in_units(values: &Int64Array, from: i64, to: i64) -> Int64Array {
     }
 }
 
-/// Numbers of the widest type of their kind.
+/// An array widened to the largest integer, float or decimal type.
 enum Wide {
     Integer(Int64Array),
     Float(Float64Array),

@@ -1,6 +1,7 @@
-//! Comparisons of two columns of one type, or of a column with one value.
+//! Comparison kernels for two arrays of the same type, or for an array and a scalar.
 //!
-//! Invariants: what is compared with NULL is NULL, but for the DISTINCT forms, which are never NULL. Floats have the total order of IEEE 754.
+//! Invariants: a comparison with NULL is NULL, except for the DISTINCT forms, which are never NULL. Floats
+//! use the IEEE 754 total order.
 
 use std::cmp::Ordering;
 
@@ -12,7 +13,7 @@ use arrow_schema::{ArrowError, DataType};
 
 type Result = std::result::Result<BooleanArray, ArrowError>;
 
-/// Both sides, and which of them is one value for all rows.
+/// The two operands of a comparison, each with a flag that marks a scalar.
 struct Sides<'a> {
     left: (&'a dyn Array, bool),
     right: (&'a dyn Array, bool),

@@ -1,4 +1,4 @@
-//! Logic of three values, and functions of each value.
+//! Three-valued boolean logic, and element-wise kernels.
 
 use arrow_array::{Array, ArrowPrimitiveType, BooleanArray, PrimitiveArray};
 use arrow_buffer::{BooleanBuffer, NullBuffer};
@@ -8,7 +8,7 @@ fn same_length(left: usize, right: usize) -> Result<(), ArrowError> {
     if left == right {
         return Ok(());
     }
-    Err(ArrowError::ComputeError(format!("columns of {left} and {right} rows cannot be joined")))
+    Err(ArrowError::ComputeError(format!("columns of {left} and {right} rows cannot be combined")))
 }
 
 /// NULL stays NULL.

@@ -1,4 +1,4 @@
-//! Kernels: functions of whole arrays.
+//! Compute kernels that operate on whole arrays.
 
 mod cast;
 mod compare;

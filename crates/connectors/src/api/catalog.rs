@@ -1,14 +1,15 @@
-//! Catalogs that somebody else keeps: what is behind the option `'type'` of `CREATE CATALOG`.
+//! External catalogs, selected by the `'type'` option of `CREATE CATALOG`.
 //!
-//! Invariant: a table of such a catalog is told as a table of a connector, with all that is needed to reach it. So a job is planned without the
-//! catalog, and the same in each process, whatever has become of the table since.
+//! Invariant: an external table is returned as a connector table with all the options needed to access it. So
+//! a job is planned without the catalog, and identically in every process, even if the table has changed
+//! since.
 
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::Field;
 
 use crate::api::connector::Given;
 
-/// A table of such a catalog.
+/// A table in an external catalog.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ExternalTable {
     /// Its columns, each with its comment.
@@ -23,7 +24,7 @@ pub struct ExternalTable {
     pub options: Given,
 }
 
-/// What a statement does to a database of such a catalog.
+/// A DDL operation on a database of an external catalog.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs, reason = "the statements of these names")]
 pub enum Change<'a> {
@@ -34,7 +35,8 @@ pub enum Change<'a> {
     AlterOptions { name: &'a str, set: &'a [(String, String)], reset: &'a [String] },
 }
 
-/// Databases and tables outside of the session. Each call asks whoever keeps them, and fails when that one cannot be reached or refuses.
+/// A catalog outside the session. Each call queries the external system, and fails if that is unreachable or
+/// rejects the request.
 #[allow(clippy::missing_errors_doc, reason = "see above")]
 pub trait ExternalCatalog: Send + Sync {
     /// The database that `USE CATALOG` leads to.

@@ -15,13 +15,14 @@ use streamkeeper_types::schema::DataType;
 use super::lookup::LookupSource;
 use super::table::{ChangelogSupport, ScanRequest, ScanTable, SinkRequest, TableDescriptor};
 
-/// The `WITH` clause of a table.
+/// The options in a table's `WITH` clause.
 pub type Given = BTreeMap<String, String>;
 
-/// Makes something of a table's definition and what is wanted of it, and takes all options that are given.
+/// A factory function that creates a source or sink from a table definition and a request. It must consume
+/// all options.
 pub type Create<R, T> = fn(&TableDescriptor, &R, &Options<'_>) -> Result<T, ConnectorError>;
 
-/// What is behind the option `'connector'` of a table.
+/// A connector, selected by a table's `'connector'` option.
 #[derive(Clone, Copy)]
 pub struct Connector {
     /// The option's value.
@@ -44,7 +45,7 @@ pub struct Connector {
     pub needs_update_before: bool,
 }
 
-/// How rows are looked up in a connector's tables.
+/// How a connector supports lookup joins.
 #[derive(Clone, Copy)]
 pub enum Lookup {
     /// They are not.
@@ -55,7 +56,7 @@ pub enum Lookup {
     Reads,
 }
 
-/// How a connector is written to.
+/// The sink side of a connector.
 #[derive(Clone, Copy)]
 pub struct SinkConnector {
     /// Makes the sink, and describes it for a person: connector and where it writes to.
@@ -73,7 +74,7 @@ pub struct SinkConnector {
     pub overwrites: bool,
 }
 
-/// What can be asked of a row beside what is in it.
+/// The metadata columns that a connector provides.
 #[derive(Clone, Copy)]
 pub struct MetadataKeys {
     /// The keys of `METADATA FROM`, for messages.

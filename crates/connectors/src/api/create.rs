@@ -23,7 +23,8 @@ impl Connector {
         check_projection(table, request)?;
         if let Some(column) = table.metadata_columns.first().filter(|_| self.metadata.is_none()) {
             return Err(ConnectorError::invalid(format!(
-                "Invalid metadata key '{}' in column '{}' of table `{}`: connector '{name}' gives no metadata here",
+                "Invalid metadata key '{}' in column '{}' of table `{}`: connector '{name}' provides \
+                 no metadata",
                 column.key, column.name, table.name
             )));
         }
@@ -43,7 +44,8 @@ impl Connector {
         let accepts = (sink.accepts)(table);
         if request.changelog && accepts == ChangelogSupport::InsertOnly {
             return Err(ConnectorError::invalid(format!(
-                "Table sink `{}` doesn't support consuming update and delete changes: connector '{}' takes only new rows",
+                "Table sink `{}` doesn't support consuming update and delete changes: connector '{}' \
+                 is append-only",
                 table.name, self.name
             )));
         }

@@ -1,9 +1,10 @@
-//! Tables that rows are looked up in: the seam between a connector and a lookup join.
+//! The interface between connectors and lookup joins.
 //!
-//! A subtask holds such a table as it is now, and is handed what changes: so it can look up by any column, and no row waits for an
-//! answer from afar. Invariant: whoever looks up has been handed the whole table once, and all changes in their order.
+//! A subtask caches the whole table and receives its changes. So it can look up by any column, and no row
+//! waits for a remote response. Invariant: before the first lookup, the subtask has received the whole table,
+//! and it receives all changes in order.
 //!
-//! A table that is too large for that is asked for the rows of some keys instead, of all keys of a batch at once.
+//! A table that is too large to cache is queried by key instead, for all keys of a batch at once.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use arrow::array::{RecordBatch, UInt32Array};
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::operator::OperatorContext;
 
-/// A table that can be followed to look up rows in it.
+/// A table that can be used in a lookup join.
 pub trait LookupSource: Send + Sync {
     /// Begins to follow the table for one subtask, whose `context.waker` is notified when there is something to take.
     ///
@@ -27,7 +28,7 @@ pub trait LookupSource: Send + Sync {
     }
 }
 
-/// A table that is asked for rows.
+/// A lookup table that is queried by key.
 pub trait AskedTable {
     /// The rows with one of these keys, as batches of the columns asked for. There may be others among them. Waits for the answer.
     ///
@@ -45,10 +46,10 @@ pub trait AskedTable {
     }
 }
 
-/// Rows, and of each the key that it was found by.
+/// The rows found, each with the index of its key.
 pub type Matches = (RecordBatch, Option<UInt32Array>);
 
-/// How long an answer holds.
+/// The size and expiry settings of a lookup cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cache {
     /// Of so many keys, at most; 0: for one batch.
@@ -61,7 +62,7 @@ pub struct Cache {
     pub missing: bool,
 }
 
-/// A table as one subtask follows it.
+/// The changes of a cached lookup table, as one subtask receives them.
 pub trait LookupTable {
     /// The next changes, as batches of the columns asked for with the row kind behind them; `None`: no more for now. Never waits.
     ///

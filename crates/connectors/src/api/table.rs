@@ -14,9 +14,10 @@ use streamkeeper_types::filter::Filter;
 use streamkeeper_types::schema::{Field, MetadataColumn};
 use streamkeeper_types::zone::Zone;
 
-/// The name of a column that may stand behind that of row kinds, if only the newest row of each key is told: in which columns the row is as it was
-/// before, since the connector does not know the values. A bit for each column, from the lowest of the first byte; NULL: in none. One more byte, a 1,
-/// says that the values that are there count if nobody has the row before.
+/// The name of an optional column after the row kind in an upsert stream. It marks the columns that are
+/// unchanged and whose values the connector does not know: one bit per column, starting at the lowest bit of
+/// the first byte; NULL marks none. An extra byte with the value 1 means that the values present apply if the
+/// previous row is unknown.
 pub const UNCHANGED_COLUMN: &str = "$unchanged";
 
 /// A table's definition in the catalog.
@@ -84,7 +85,8 @@ impl SinkRequest {
             self.unnamed.iter().map(|at| format!("`{}`", table.columns[*at].name)).collect();
         if !names.is_empty() {
             options.warn(format_args!(
-                "the INSERT does not name {}, which will be NULL also in rows that are there already: '{}' writes whole rows",
+                "the INSERT does not list {}, which will be set to NULL in existing rows too: '{}' \
+                 writes whole rows",
                 names.join(", "),
                 table.options.get("connector").map_or("", String::as_str)
             ));
@@ -112,7 +114,7 @@ pub struct SinkTable {
     pub description: String,
 }
 
-/// Which changes a sink takes.
+/// The kinds of changes that a sink accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangelogSupport {
     /// Only new rows.

@@ -1,17 +1,17 @@
-//! How the values of a column are made: of a random number, and of a row's number or time where that is asked for.
+//! Generates a column's values from a random number and, where configured, the row's number or time.
 
 use streamkeeper_formats::column::Column;
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-/// The longest text or byte string that can be asked for.
+/// Maximum configurable length of a string or byte string.
 const MAX_TEXT: usize = 1 << 20;
 
-/// The most items that an array, multiset or map can be asked to have.
+/// Maximum configurable number of elements in an array, multiset or map.
 const MAX_ITEMS: usize = 1 << 10;
 
-/// How the values of a column are made.
+/// The value generator of a column.
 #[derive(Debug, Clone)]
 pub(super) struct Generator {
     kind: Kind,
@@ -233,7 +233,7 @@ fn random(column: &Field, options: &Options<'_>) -> Result<Kind, ConnectorError>
             Ok(Kind::Row(fields.collect::<Result<_, _>>()?))
         }
         other => Err(ConnectorError::invalid(format!(
-            "column `{}`: connector 'datagen' makes no values of type {other}",
+            "column `{}`: connector 'datagen' cannot generate values of type {other}",
             column.name
         ))),
     }

@@ -1,10 +1,12 @@
-//! `datagen`: made-up rows, for trying things out.
+//! The `datagen` source, which generates synthetic rows for testing.
 //!
-//! Invariant: row `n` of a run is a function of the run's seed and `n` alone (but for times, which are those at which
-//! a row was made), so a restored job makes the same rows again. Split `i` of `k` makes rows `i`, `i + k`, `i + 2k` …
+//! Invariant: row `n` of a run depends only on the run's seed and `n` (except for timestamps, which are the
+//! time of generation), so a restored job generates the same rows again. Split `i` of `k` generates rows `i`,
+//! `i + k`, `i + 2k` …
 //!
-//! With `open-loop`, row `n` is due `n / rows-per-second` after the job began, whatever holds it up: what was missed is made as soon as
-//! it can be, and times are those at which a row was due. So what a row waited for, also a restore, is in its latency.
+//! With `open-loop`, row `n` is scheduled `n / rows-per-second` after the job's start, regardless of delays.
+//! Missed rows are generated as soon as possible, and timestamps are the scheduled times. So a row's latency
+//! includes any delay, even a restore.
 
 mod generator;
 mod share;
@@ -44,36 +46,41 @@ pub(crate) const CONNECTOR: Connector = Connector {
 };
 
 const OPTIONS: &[Declared] = &[
-    text("rows-per-second", "10000", "for all subtasks together"),
-    text("number-of-rows", "no end", ""),
+    text("rows-per-second", "10000", "total over all subtasks"),
+    text("number-of-rows", "unbounded", ""),
     choice(
         "fields.#.kind",
         &["random", "sequence"],
-        "it needs `start` and `end`, and the table ends with its last value. `#` is the column's name; behind it `.field` of a row, `.element` \
-         of an array or multiset, `.key` and `.value` of a map",
+        "`sequence` needs `start` and `end`, and the table ends with its last value. `#` is the \
+         column's name, optionally followed by `.field` for a row, `.element` for an array or \
+         multiset, `.key` and `.value` for a map",
     ),
     text("fields.#.start", "none", "the first value of a sequence"),
     text("fields.#.end", "none", "its last value"),
-    text("fields.#.min", "the type's least", "for numbers"),
-    text("fields.#.max", "the type's greatest", "for numbers"),
-    text("fields.#.length", "100, 3", "for texts and bytes of variable type; for arrays, maps and multisets"),
+    text("fields.#.min", "the type's minimum", "for numbers"),
+    text("fields.#.max", "the type's maximum", "for numbers"),
+    text(
+        "fields.#.length",
+        "100, 3",
+        "length of variable-length strings and bytes; number of elements in arrays, maps and multisets",
+    ),
     flag("fields.#.var-len", "false", "any length up to `length`"),
-    text("fields.#.max-past", "0", "dates and times are now, or up to this much earlier"),
-    text("fields.#.null-rate", "0", "share of NULLs, from 0 to 1"),
-    text("seed", "random", "the same seed gives the same rows; an addition to Flink"),
+    text("fields.#.max-past", "0", "dates and times are the current time minus at most this duration"),
+    text("fields.#.null-rate", "0", "fraction of NULLs, from 0 to 1"),
+    text("seed", "random", "the same seed generates the same rows; not in Flink"),
     flag(
         "open-loop",
         "false",
-        "an addition to Flink, for benchmarks: each row is due at a fixed time, whatever delays it. `TIMESTAMP` columns hold that time, also \
-         after a restore",
+        "for benchmarks, not in Flink: each row is scheduled for a fixed time, regardless of delays. \
+         `TIMESTAMP` columns hold that time, even after a restore",
     ),
     ignored("scan.parallelism"),
 ];
 
-/// Of the values of a column: each alone, and those of a batch unless it has one row.
+/// Maximum size of one value, and of a column's values in a batch with more than one row.
 pub(crate) const MAX_BYTES: usize = 1 << 26;
 
-/// How the values of a column are made.
+/// Generates the values of a column.
 pub(crate) trait Values: Clone + Send + Sync + 'static {
     /// How many bytes a value takes at most, roughly.
     fn bytes(&self) -> usize;
@@ -93,7 +100,7 @@ impl Values for Generator {
     }
 }
 
-/// A table of made-up rows.
+/// A source of generated rows.
 pub(crate) struct DataGenSource<G> {
     columns: Vec<Field>,
     generators: Vec<G>,
@@ -119,7 +126,8 @@ impl DataGenSource<Generator> {
             let (generator, length) = Generator::from_options(column, options)?;
             if generator.bytes() > MAX_BYTES {
                 return Err(ConnectorError::invalid(format!(
-                    "column `{}`: a value can take {} bytes, and may take {MAX_BYTES}; shorten it by `fields.{}.length` and that of its parts",
+                    "column `{}`: a value can take {} bytes, but the limit is {MAX_BYTES}; reduce \
+                     `fields.{}.length`, or the length of its nested fields",
                     column.name,
                     generator.bytes(),
                     column.name
@@ -161,7 +169,8 @@ impl<G> DataGenSource<G> {
 }
 
 fn encode(share: &Share) -> OperatorResult<Vec<u8>> {
-    serde_json::to_vec(share).map_err(|e| OperatorError::fatal(format!("cannot store a position: {e}")))
+    serde_json::to_vec(share)
+        .map_err(|e| OperatorError::fatal(format!("cannot serialize a split position: {e}")))
 }
 
 impl<G: Values> Source<RecordBatch> for DataGenSource<G> {
@@ -227,9 +236,8 @@ struct DataGenReader<G> {
 
 impl<G: Values> SourceReader<RecordBatch> for DataGenReader<G> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let mut share: Share = serde_json::from_slice(&split.payload).map_err(|e| {
-            OperatorError::fatal(format!("split {} is not one of a datagen source: {e}", split.id))
-        })?;
+        let mut share: Share = serde_json::from_slice(&split.payload)
+            .map_err(|e| OperatorError::fatal(format!("split {} is not a datagen split: {e}", split.id)))?;
         // The table may have other options than when the checkpoint was taken.
         share.rows = self.rows;
         share.go_on(self.rows_per_second);

@@ -1,10 +1,10 @@
-//! What one split of a datagen source makes, and when its rows are due: pure.
+//! A datagen split: which rows it generates, and when each is scheduled. Pure.
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_formats::codec::BATCH_ROWS;
 
-/// Rows `index`, `index + step`, … below `rows`, of which `next` is the next.
+/// The rows `index`, `index + step`, … below `rows`. `next` is the next row to generate.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Share {
     pub(super) next: u64,

@@ -1,11 +1,11 @@
-//! Why a server did not do as it was told.
+//! Database errors, classified by whether they can be retried.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
 
 use streamkeeper_dataflow::OperatorError;
 
-/// What a server's error asks for, by the service's own documentation.
+/// How to recover from a server error, according to the server's documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// Nothing was done, and it may be done later.
@@ -33,9 +33,9 @@ impl Failure {
     pub(crate) fn lost(error: &io::Error) -> Self {
         let message = match error.kind() {
             ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-                "the connection is lost".to_owned()
+                "connection lost".to_owned()
             }
-            ErrorKind::WouldBlock | ErrorKind::TimedOut => "the server does not answer".to_owned(),
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => "timed out waiting for the server".to_owned(),
             _ => error.to_string(),
         };
         Self { code: None, message, context: None, may_pass: true, is_certain: false }

@@ -1,12 +1,12 @@
-//! Which of several servers is connected to.
+//! Selects the server to connect to from a multi-host URL.
 //!
-//! Invariant: who writes is not given a server that is read-only while another one of the list takes rows, so that a failover is over for a job as
-//! soon as it is for the database.
+//! Invariant: a writer never gets a read-only server while another listed server accepts writes, so a job
+//! recovers from a failover as soon as the database does.
 
 use super::Failure;
 use crate::tls::Mode;
 
-/// Which server is wanted, by the names that PostgreSQL's Java driver has for it (`targetServerType`).
+/// The required server role, named as in the PostgreSQL JDBC driver (`targetServerType`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Role {
     #[default]
@@ -27,7 +27,8 @@ impl Role {
             "prefersecondary" | "preferslave" => Self::PreferSecondary,
             _ => {
                 return Err(format!(
-                    "with targetServerType any, primary, secondary, preferPrimary or preferSecondary instead of '{name}'"
+                    "valid: targetServerType must be any, primary, secondary, preferPrimary or \
+                     preferSecondary, not '{name}'"
                 ));
             }
         })
@@ -82,8 +83,8 @@ pub(crate) fn open_first<T>(
             Ok(is_read_only) if role.fits(is_read_only) => return Ok(connection),
             Ok(_) if role.is_wish() => spare = spare.or(Some(connection)),
             Ok(is_read_only) => {
-                let is = if is_read_only { "read-only" } else { "no standby" };
-                let message = format!("{host}:{port} is {is}, and another server is wanted");
+                let is = if is_read_only { "read-only" } else { "not a standby" };
+                let message = format!("{host}:{port} is {is}, so it does not have the required server role");
                 failures.push(Failure { may_pass: true, ..Failure::settings(message) });
             }
             Err(failure) => failures.push(failure),
@@ -99,7 +100,7 @@ fn all_of(failures: Vec<Failure>) -> Failure {
     let message = messages.join("; ");
     match failures.into_iter().last() {
         Some(last) => Failure { message, may_pass, ..last },
-        None => Failure::settings("there is no host"),
+        None => Failure::settings("no host is configured"),
     }
 }
 
@@ -128,7 +129,9 @@ mod tests {
         assert_eq!(taken(Role::PreferSecondary, &[1, 3]), Ok(1));
         let failure = taken(Role::Primary, &[2, 9]).expect_err("there is no primary");
         assert!(failure.may_pass, "one will be promoted");
-        assert!(failure.message.contains("h:2 is read-only") && failure.message.contains("does not answer"));
+        assert!(
+            failure.message.contains("h:2 is read-only") && failure.message.contains("timed out waiting")
+        );
     }
 
     #[test]

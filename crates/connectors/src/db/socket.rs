@@ -24,7 +24,7 @@ pub(crate) fn secured(socket: TcpStream, host: &str, trust: &Trust) -> Result<St
     let config = trust.config().map_err(Failure::settings)?;
     Stream::secure(socket, host, Arc::new(config)).map_err(|e| match e.kind() {
         ErrorKind::InvalidData | ErrorKind::InvalidInput => {
-            Failure::settings(format!("TLS with {host} fails: {e}"))
+            Failure::settings(format!("TLS handshake with {host} failed: {e}"))
         }
         _ => Failure::lost(&e),
     })

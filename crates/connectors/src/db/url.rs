@@ -1,6 +1,6 @@
-//! JDBC URLs: `//HOST:PORT,HOST:PORT/DATABASE?NAME=VALUE&…`, behind the kind of the database.
+//! Parses the part of a JDBC URL after the subprotocol: `//HOST:PORT,HOST:PORT/DATABASE?NAME=VALUE&…`.
 
-/// What a URL says. What is not there is `None` or empty.
+/// A parsed JDBC URL. Absent parts are `None` or empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct JdbcUrl {
     pub(crate) hosts: Vec<(String, u16)>,
@@ -51,7 +51,10 @@ fn host(text: &str, usual: u16) -> Result<(String, u16), String> {
         // The colons of an IPv6 address are within brackets.
         Some((name, port)) if !port.contains(']') => {
             // What stands there may be a password before a forgotten @.
-            (name, port.parse().map_err(|_| format!("with a port from 1 to 65535 behind '{name}'"))?)
+            (
+                name,
+                port.parse().map_err(|_| format!("valid: expected a port from 1 to 65535 after '{name}'"))?,
+            )
         }
         _ => (text, usual),
     };
@@ -66,13 +69,13 @@ fn decoded(text: &str, what: &str) -> Result<String, String> {
     while let [first, behind @ ..] = rest {
         let code = || u8::from_str_radix(std::str::from_utf8(behind.get(..2)?).ok()?, 16).ok();
         let (byte, used) = match first {
-            b'%' => (code().ok_or_else(|| format!("with % as %25 in {what}"))?, 2),
+            b'%' => (code().ok_or_else(|| format!("valid: % must be encoded as %25 in {what}"))?, 2),
             _ => (*first, 0),
         };
         bytes.push(byte);
         rest = &behind[used..];
     }
-    String::from_utf8(bytes).map_err(|_| format!("with UTF-8 in {what}"))
+    String::from_utf8(bytes).map_err(|_| format!("valid: {what} must be UTF-8"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What a server has done with each change of a request, by the documentation of `_bulk`. Does no I/O.
+//! Parses a `_bulk` response into one outcome per action. Does no I/O.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -6,7 +6,7 @@ use streamkeeper_formats::codec::shorten;
 
 use super::bulk::Action;
 
-/// Leaves out of an answer what nobody looks at.
+/// The request path. `filter_path` removes unused fields from the response.
 pub(super) const PATH: &str = "/_bulk?filter_path=items.*.status,items.*.error";
 
 #[derive(Debug, PartialEq, Eq)]

@@ -1,13 +1,14 @@
-//! Changes that wait, and the request that they make. Does no I/O.
+//! Buffers pending actions and builds the `_bulk` request body. Does no I/O.
 //!
-//! Invariant: a request has each document once, so that whichever of its changes are sent again, none overtakes a later one.
+//! Invariant: a request contains each document at most once, so retrying any subset of its actions cannot
+//! reorder a document's changes.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io::Write as _;
 use std::ops::Range;
 
-/// What is done to a document.
+/// The type of a bulk action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verb {
     /// It is this and nothing else.

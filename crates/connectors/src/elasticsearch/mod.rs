@@ -1,8 +1,9 @@
-//! `elasticsearch-7`, `opensearch` and their other versions: rows as documents of an index, by the options of Flink's connectors.
+//! The `elasticsearch-7` and `opensearch` sinks and their other versions. They write rows as documents of an
+//! index, and take the options of Flink's connectors.
 //!
-//! - `target`: the index and the id of a row
-//! - `bulk`: changes that wait, as a request; `answer`: what the server has done with each
-//! - `sink`: sends them, until all are taken
+//! - `target`: computes a row's index and document id
+//! - `bulk`: buffers actions into a request; `answer`: parses the outcome of each action
+//! - `sink`: sends requests, and retries until all actions are accepted
 
 mod answer;
 mod bulk;
@@ -46,64 +47,73 @@ const CONNECTOR: Connector = Connector {
     ..Connector::new("")
 };
 
-/// Of a request, whatever the options say: servers refuse one of 100 MB.
+/// Maximum request size, regardless of the options: servers reject requests of 100 MB.
 const MAX_BYTES: u64 = 32 << 20;
-/// Of an answer, and so of a request's changes: each may be answered by an error.
+/// Maximum response size. It also bounds the actions per request, since each may return an error.
 const MAX_ANSWER_BYTES: usize = 256 << 20;
 const MAX_ACTIONS: usize = 100_000;
 
 static OPTIONS: [Declared; 30] = [
-    text("hosts", "required", "`http://HOST:PORT` or `https://…`; several with `;`, which take turns"),
-    text("index", "required", "a name, which may have [a part of the row](#an-index-for-each-day) in it"),
+    text(
+        "hosts",
+        "required",
+        "`http://HOST:PORT` or `https://…`; separate several hosts with `;`, and they are used round-robin",
+    ),
+    text("index", "required", "the index name, which may contain [a column value](#an-index-for-each-day)"),
     text(
         "index.suffix.field.name",
         "none",
-        "another way to say that the index ends with the value of this column",
+        "alternatively, the column whose value is appended to the index name",
     ),
-    text("index.suffix.field.length", "all", "with so many characters of it"),
-    text("document-id.key-delimiter", "`_`", "between the columns of the PRIMARY KEY in a document's id"),
+    text("index.suffix.field.length", "all", "number of characters of that value to use"),
+    text("document-id.key-delimiter", "`_`", "separates the PRIMARY KEY columns in a document id"),
     text("document-type", "none", "required for `elasticsearch-6`; later servers have no types"),
     text("username", "none", ""),
     secret("password", "none", ""),
     text(
         "ssl.certificate-authorities",
-        "the system's",
-        "a file of PEM with whom to trust, such as `http_ca.crt`; an addition to Flink",
+        "system CAs",
+        "PEM file with the trusted CA certificates, such as `http_ca.crt`; not in Flink",
     ),
-    text("ssl.certificate-fingerprint", "none", "is refused: give the certificate itself, as above"),
+    text("ssl.certificate-fingerprint", "none", "not supported: use `ssl.certificate-authorities`"),
     flag(
         "allow-insecure",
         "`false`",
-        "takes any certificate: others cannot listen, but can pretend to be the server",
+        "skips certificate verification: traffic is encrypted, but the server can be impersonated",
     ),
-    text("connection.path-prefix", "none", "what stands before `/_bulk`"),
-    text("connection.timeout", "30 s", "for a connection to be made"),
-    text("socket.timeout", "2 min", "for an answer"),
-    text("sink.bulk-flush.max-actions", "1000", "so many changes make a request; 0: no limit but 100,000"),
-    text("sink.bulk-flush.max-size", "2mb", "and so many bytes; 0: no limit but 32mb"),
+    text("connection.path-prefix", "none", "path prefix before `/_bulk`"),
+    text("connection.timeout", "30 s", "connect timeout"),
+    text("socket.timeout", "2 min", "response timeout"),
+    text(
+        "sink.bulk-flush.max-actions",
+        "1000",
+        "maximum actions per bulk request; 0 means the hard limit of 100,000",
+    ),
+    text("sink.bulk-flush.max-size", "2mb", "maximum size of a bulk request; 0 means the hard limit of 32mb"),
     text(
         "sink.bulk-flush.interval",
         "1 s",
-        "what waits is sent at least this often; 0: only then and at checkpoints",
+        "flush interval; 0 flushes only on the size limits and at checkpoints",
     ),
     choice(
         "sink.bulk-flush.backoff.strategy",
         &["EXPONENTIAL", "CONSTANT", "DISABLED"],
-        "how the pauses between attempts grow, or that there is one attempt",
+        "backoff between retries; `DISABLED` makes a single attempt",
     ),
-    text("sink.bulk-flush.backoff.max-retries", "8", "attempts in a row of which the server takes nothing"),
-    text("sink.bulk-flush.backoff.delay", "100 ms", "the first pause"),
     text(
-        "sink.retry-on-conflicts",
-        "0",
-        "how often the server itself tries again when somebody else changes the same document",
+        "sink.bulk-flush.backoff.max-retries",
+        "8",
+        "maximum consecutive retries in which the server accepts no action",
     ),
+    text("sink.bulk-flush.backoff.delay", "100 ms", "initial backoff delay"),
+    text("sink.retry-on-conflicts", "0", "how often the server retries an update after a version conflict"),
     choice(
         "failure-handler",
         &["fail", "retry-rejected", "ignore"],
-        "the same, or a document that the server will never take is counted as lost, and the job goes on",
+        "`retry-rejected` acts like `fail`; `ignore` counts a permanently rejected document as lost \
+         and continues",
     ),
-    text("format", "`json`", "the only one, with [its options](formats.md#json)"),
+    text("format", "`json`", "the only supported format; see [its options](formats.md#json)"),
     only("sink.delivery-guarantee", "at-least-once"),
     only("sink.flush-on-checkpoint", "true"),
     ignored("sink.parallelism"),
@@ -179,7 +189,7 @@ fn backoff(options: &Options<'_>) -> Result<Backoff, ConnectorError> {
 fn servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorError> {
     options.refuse(
         "ssl.certificate-fingerprint",
-        "give the file with that certificate as 'ssl.certificate-authorities'",
+        "set 'ssl.certificate-authorities' to the certificate's file instead",
     )?;
     let mode = if options.bool("allow-insecure", false)? { Mode::Require } else { Mode::VerifyFull };
     let trust = Trust { mode, trusted: options.path("ssl.certificate-authorities"), own: None };
@@ -218,7 +228,7 @@ fn servers(table: &str, options: &Options<'_>) -> Result<Vec<Server>, ConnectorE
     };
     let servers: Option<Vec<Server>> =
         hosts.split(';').filter(|host| !host.trim().is_empty()).map(server).collect();
-    servers
-        .filter(|servers| !servers.is_empty())
-        .ok_or_else(|| options.invalid("hosts", hosts, "http://HOST:PORT, or several with ;"))
+    servers.filter(|servers| !servers.is_empty()).ok_or_else(|| {
+        options.invalid("hosts", hosts, "http://HOST:PORT, or a list of such URLs separated by ;")
+    })
 }

@@ -1,7 +1,9 @@
-//! Sends changes until the server has taken them all.
+//! The Elasticsearch sink writer: sends bulk requests, and retries until the server has accepted every
+//! action.
 //!
-//! A subtask has one request on its way and waits for it: so changes keep their order, a slow server holds the job back, and a checkpoint is
-//! complete only when all before it is in the index.
+//! Each subtask has one request in flight and waits for its response. This preserves the order of changes,
+//! turns a slow server into backpressure, and ensures that a checkpoint completes only after all earlier
+//! changes are indexed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,7 @@ use super::answer::{Outcome, PATH, is_of_an_id, outcomes};
 use super::bulk::{Action, Bulk, Verb};
 use super::target::Target;
 
-/// Whatever the options or the server ask for.
+/// Upper bound on the retry delay, regardless of the options or the server's request.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy)]
@@ -74,7 +76,7 @@ struct Writer {
     due: Option<Timestamp>,
 }
 
-/// What is left of a request.
+/// The part of a bulk request that must be sent again.
 enum Left {
     /// With why, and how long the server wants to be left alone.
     Again(Vec<Action>, String, Duration),
@@ -119,7 +121,7 @@ impl Writer {
                 return Err(OperatorError::recoverable(format!("cannot write to {server}: {why}")));
             }
             if attempts > 0 {
-                tracing::warn!("cannot write to {server}: {why}; trying again");
+                tracing::warn!("cannot write to {server}: {why}; retrying");
             }
             let pause = delay.saturating_mul(if doubles { 2u32.saturating_pow(attempts) } else { 1 });
             std::thread::sleep(pause.max(wanted).min(MAX_PAUSE));
@@ -139,7 +141,7 @@ impl Writer {
             }
             Err(error) if server.url().starts_with("https") => {
                 return Err(fatal(format!(
-                    "{}. 'ssl.certificate-authorities' says whom to trust",
+                    "{}. Set 'ssl.certificate-authorities' to the trusted CA certificates",
                     error.reason
                 )));
             }
@@ -147,10 +149,10 @@ impl Writer {
         };
         let outcomes = match (answer.meaning(), answer.status) {
             (Meaning::Done, _) => outcomes(&answer.body, actions)
-                .ok_or_else(|| fatal(format!("this is no answer of _bulk: {}", answer.said())))?,
+                .ok_or_else(|| fatal(format!("invalid _bulk response: {}", answer.said())))?,
             (Meaning::Again(pause), _) => return Ok(Left::Again(actions.to_vec(), answer.said(), pause)),
             (Meaning::Refused, _) => {
-                return Err(fatal(format!("{}. Look at 'username' and 'password'", answer.said())));
+                return Err(fatal(format!("{}. Check 'username' and 'password'", answer.said())));
             }
             (Meaning::Wrong, status)
                 if status == StatusCode::PAYLOAD_TOO_LARGE || is_of_an_id(&answer.text()) =>
@@ -177,13 +179,13 @@ impl Writer {
                     notice::lost(
                         1,
                         format_args!(
-                            "{server} does not take documents ({kind}), and 'failure-handler' is 'ignore'"
+                            "{server} rejected documents ({kind}), and 'failure-handler' is 'ignore'"
                         ),
                     );
-                    tracing::debug!("{server} does not take the document {{{}}}: {why}", which());
+                    tracing::debug!("{server} rejected the document {{{}}}: {why}", which());
                 }
                 Outcome::Wrong(why) | Outcome::Refused(why) => {
-                    return Err(fatal(format!("the document {{{}}} is not taken: {why}", which())));
+                    return Err(fatal(format!("the document {{{}}} was rejected: {why}", which())));
                 }
             }
         }

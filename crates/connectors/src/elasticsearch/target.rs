@@ -1,4 +1,4 @@
-//! Which document a row is: its index and its id, with the texts that Flink makes of values.
+//! Computes a row's index name and document id, formatting values as Flink does.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::time::Timestamp;
@@ -55,7 +55,7 @@ impl Target {
             .find(|column| !has_text(&column.data_type.kind))
         {
             return Err(wrong(format!(
-                "column `{}` of type {} cannot be a part of a document's id",
+                "column `{}` of type {} cannot be part of a document id",
                 column.name, column.data_type
             )));
         }
@@ -79,12 +79,16 @@ impl Target {
             (None, Some(name)) => column(table, name)
                 .map(|at| Part::Value(at, length.filter(|most| *most > 0).unwrap_or(usize::MAX))),
             (Some(inner), None) => Part::new(table, inner),
-            (Some(_), Some(_)) => Err("it has a column already, beside 'index.suffix.field.name'".to_owned()),
+            (Some(_), Some(_)) => {
+                Err("a column placeholder in the name cannot be combined with 'index.suffix.field.name'"
+                    .to_owned())
+            }
         };
         let part = part.map_err(|why| wrong(format!("index '{index}': {why}")))?;
         if request.changelog && matches!(part, Part::Now(_)) {
             return Err(wrong(format!(
-                "index '{index}' is by the clock, and takes only new rows: a change would not find its document"
+                "index '{index}' depends on the system time, so it supports only append-only input: \
+                 an update would not find its document"
             )));
         }
         let document_type = match options.is_of("elasticsearch-6") {
@@ -121,9 +125,10 @@ impl Target {
 fn column(table: &TableDescriptor, name: &str) -> Result<usize, String> {
     match table.columns.iter().position(|column| column.name == name) {
         Some(at) if has_text(&table.columns[at].data_type.kind) => Ok(at),
-        Some(at) => {
-            Err(format!("column `{name}` of type {} cannot be a part of a name", table.columns[at].data_type))
-        }
+        Some(at) => Err(format!(
+            "column `{name}` of type {} cannot be part of an index name",
+            table.columns[at].data_type
+        )),
         None => Err(format!("there is no column `{name}`")),
     }
 }
@@ -142,7 +147,9 @@ impl Part {
             Some(TypeKind::Time(_)) => ("HH_mm_ss", false),
             Some(TypeKind::Timestamp(_)) => ("yyyy_MM_dd_HH_mm_ss", false),
             Some(TypeKind::TimestampLtz(_)) | None => ("yyyy_MM_dd_HH_mm_ssX", true),
-            Some(other) => return Err(format!("a pattern is for dates and times, and `{name}` is {other}")),
+            Some(other) => {
+                return Err(format!("a pattern requires a date or time column, but `{name}` is {other}"));
+            }
         };
         let pattern = Pattern::new(if pattern.is_empty() { usual } else { pattern }, Style::Formatter)?;
         match (pattern.needs_zone().filter(|_| !has_zone), at) {
@@ -185,7 +192,7 @@ impl Targets<'_> {
         for (at, key) in self.keys.iter().enumerate() {
             if key.is_null(row) {
                 return Err(OperatorError::fatal(
-                    "a column of the PRIMARY KEY is NULL, so that the document has no id",
+                    "cannot build the document id: a PRIMARY KEY column is NULL",
                 ));
             }
             self.text.extend_from_slice(if at > 0 { delimiter.as_bytes() } else { b"" });

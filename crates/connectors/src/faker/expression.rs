@@ -1,4 +1,5 @@
-//! Datafaker's expressions: a text with `#{Provider.method 'argument','argument'}` in it. Case and underscores of names mean nothing.
+//! Parses Datafaker expressions: strings that contain `#{Provider.method 'argument','argument'}`. Case and
+//! underscores in names are ignored.
 
 use regex_syntax::hir::{Class, Hir, HirKind};
 use streamkeeper_types::date_format::{Pattern, Style};
@@ -6,17 +7,18 @@ use streamkeeper_types::text::time::{self, DAY_MS, TimestampFormat};
 
 use super::text::Text;
 
-/// Lines of `NAME NAME = TEXT|TEXT`: each name stands for one of the texts, which may have expressions.
+/// Word lists, as lines of `NAME NAME = TEXT|TEXT`. Each name expands to one of the texts, which may contain
+/// expressions.
 const WORDS: &str = include_str!("words.txt");
-/// Those that have arguments, and are not in [`WORDS`].
+/// The expressions that take arguments, and are not in [`WORDS`].
 const COMPUTED: &str = "regexify numerify letterify bothify Options.option Number.numberBetween Number.randomDouble Number.randomNumber Number.digits \
     Commerce.price Lorem.characters Lorem.sentence date.past date.future date.between date.birthday time.past time.future";
 
-/// What `*` and `+` repeat at most, beyond their least.
+/// Maximum number of repetitions of `*` and `+` beyond their minimum.
 const MORE: u32 = 10;
-/// Of a class such as `\p{Han}`, so many are used.
+/// Maximum number of characters used from a class such as `\p{Han}`.
 const MAX_CHARACTERS: usize = 1 << 12;
-/// Of a text with all that its names stand for, as written.
+/// Maximum size of an expression after all names are expanded.
 const MAX_PARTS: usize = 1 << 20;
 const YEAR_MS: i64 = DAY_MS * 146_097 / 400;
 
@@ -73,7 +75,7 @@ impl Parser {
         self.depth += 1;
         let mut parts = Vec::new();
         while let Some((before, behind)) = rest.split_once("#{") {
-            let (call, behind) = until(behind, '}').ok_or_else(|| format!("#{{{behind} has no end"))?;
+            let (call, behind) = until(behind, '}').ok_or_else(|| format!("#{{{behind} is not closed"))?;
             let (name, arguments) = call
                 .trim()
                 .split_once([' ', '\''])
@@ -146,7 +148,7 @@ impl Parser {
         let parsed = regex_syntax::ParserBuilder::new().nest_limit(32).build().parse(pattern);
         let parsed = parsed.map_err(|e| {
             format!(
-                "'{pattern}' is no regular expression: {}",
+                "'{pattern}' is not a valid regular expression: {}",
                 e.to_string().lines().last().unwrap_or_default()
             )
         })?;
@@ -194,9 +196,10 @@ fn unknown(name: &str, arguments: &[&str]) -> String {
     }
     let provider = |name: &str| folded(name.split('.').next().unwrap_or(name));
     let like: Vec<&str> = names().filter(|known| provider(known) == provider(name)).collect();
-    let there = if like.is_empty() { String::new() } else { format!(" There are {}.", like.join(", ")) };
+    let there = if like.is_empty() { String::new() } else { format!(" Available: {}.", like.join(", ")) };
     format!(
-        "the expression #{{{name}}} is not known.{there} #{{Options.option 'a','b'}} and #{{regexify '…'}} give texts of one's own"
+        "unknown expression #{{{name}}}.{there} Use #{{Options.option 'a','b'}} or #{{regexify '…'}} \
+         for custom values"
     )
 }
 
@@ -364,11 +367,11 @@ mod tests {
     #[test]
     fn what_is_not_known_is_refused_by_name() {
         for (expression, said) in [
-            ("#{Pokemon.move}", "#{Pokemon.move} is not known. #{Options.option"),
-            ("#{superhero.cape}", "There are Superhero.name, Superhero.power"),
+            ("#{Pokemon.move}", "unknown expression #{Pokemon.move}. Use #{Options.option"),
+            ("#{superhero.cape}", "Available: Superhero.name, Superhero.power"),
             ("#{date.past '5','WEEKS'}", "#{date.past} does not take the arguments (5, WEEKS)"),
             ("#{regexify '(a'}", "unclosed group"),
-            ("#{Name.firstName", "has no end"),
+            ("#{Name.firstName", "is not closed"),
             (&"#{Address.fullAddress}".repeat(5000), "too large"),
         ] {
             let error = parse(expression).expect_err(said);

@@ -1,8 +1,10 @@
-//! `faker`: made-up rows that look real, by the options and expressions of flink-faker.
+//! The `faker` source, which generates realistic fake rows. It takes the options and expressions of
+//! flink-faker.
 //!
-//! The source is that of `datagen`, with other values.
+//! It reuses the `datagen` source with different value generators.
 //!
-//! - `expression`: from `#{Name.firstName}` to a `text`, which writes a value of a random number; `words.txt`: what the names stand for
+//! - `expression`: compiles `#{Name.firstName}` into a `text` template, which produces a value from a random
+//!   number; `words.txt`: the word lists
 
 mod expression;
 mod text;
@@ -41,21 +43,22 @@ const OPTIONS: &[Declared] = &[
     text(
         "fields.#.expression",
         "required",
-        "`#` is the column's name; behind it `.field` of a row, and `.key` and `.value` of a map",
+        "`#` is the column's name, optionally followed by `.field` for a row, or `.key` and `.value` \
+         for a map",
     ),
-    text("fields.#.null-rate", "0", "share of NULLs, from 0 to 1"),
+    text("fields.#.null-rate", "0", "fraction of NULLs, from 0 to 1"),
     text("fields.#.length", "1", "how many elements an array, a map or a multiset has"),
-    text("rows-per-second", "10000", "for all subtasks together"),
-    text("number-of-rows", "no end", ""),
-    text("seed", "random", "the same seed gives the same rows, but for times; an addition to flink-faker"),
+    text("rows-per-second", "10000", "total over all subtasks"),
+    text("number-of-rows", "unbounded", ""),
+    text("seed", "random", "the same seed generates the same rows, except for times; not in flink-faker"),
     only("changelog.mode", "append"),
     ignored("fields.*"),
 ];
 
-/// Of an array, a map or a multiset.
+/// Maximum number of elements in an array, map or multiset.
 const MAX_ITEMS: usize = 1 << 10;
 
-/// How the values of a column are made.
+/// The value generator of a column.
 #[derive(Clone)]
 struct Faker {
     field: Field,
@@ -112,7 +115,10 @@ impl Faker {
         let mut texts = Vec::new();
         for (name, data_type) in parts {
             if !is_supported(&data_type.kind) {
-                return Err(wrong(format!("connector 'faker' makes no values of type {}", field.data_type)));
+                return Err(wrong(format!(
+                    "connector 'faker' cannot generate values of type {}",
+                    field.data_type
+                )));
             }
             texts.push(Arc::new(
                 expression::parse(options.required(&format!("{name}expression"))?).map_err(wrong)?,
@@ -127,7 +133,7 @@ impl Faker {
             return Err(options.invalid(
                 "length",
                 &length.to_string(),
-                &format!("from 1 to {MAX_ITEMS}, of an array, a map or a multiset"),
+                &format!("from 1 to {MAX_ITEMS} for an array, map or multiset, or 1 for other types"),
             ));
         }
         let faker = Self { field: field.clone(), null_rate, length, texts, room: Vec::new() };
@@ -151,7 +157,11 @@ impl Faker {
             room.clear();
             texts[part].write(random, now_ms, room);
             push(column, room).ok_or_else(|| {
-                format!("its expression gives '{}', which is no value of {}", shorten(room), field.data_type)
+                format!(
+                    "its expression produces '{}', which is not a valid {}",
+                    shorten(room),
+                    field.data_type
+                )
             })
         };
         match &mut *column {
@@ -223,7 +233,7 @@ impl Values for Faker {
     }
 }
 
-/// A table that has a row for every key, and another each time.
+/// A lookup source that generates a new row for every lookup of any key.
 struct MadeUp {
     fakers: Vec<Faker>,
     seed: Option<u64>,
@@ -238,7 +248,7 @@ struct Asked {
 impl LookupSource for MadeUp {
     fn follow(&self, _: &OperatorContext) -> OperatorResult<Box<dyn LookupTable>> {
         Err(OperatorError::fatal(
-            "a table of 'faker' is looked up in by its columns as they are, and not by what is computed of them",
+            "a lookup join on a 'faker' table must use plain columns as keys, not computed expressions",
         ))
     }
 

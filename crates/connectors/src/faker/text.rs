@@ -1,4 +1,4 @@
-//! Texts with random parts. Pure: the random numbers and the time are handed in.
+//! String templates with random parts. Pure: the caller passes in the random numbers and the time.
 
 use streamkeeper_dataflow::time::Timestamp;
 use streamkeeper_types::date_format::{Moment, Pattern};
@@ -7,7 +7,7 @@ use streamkeeper_types::text::time::{DAY_MS, TimestampFormat, write_timestamp};
 
 use crate::datagen::mix;
 
-/// Numbers that follow from the first.
+/// A deterministic pseudo-random number generator.
 pub(super) struct Random(u64);
 
 impl Random {
@@ -36,7 +36,7 @@ impl Random {
     }
 }
 
-/// Ranges have both their ends.
+/// A string template. Ranges are inclusive.
 #[derive(Debug)]
 pub(super) enum Text {
     Fixed(Vec<u8>),

@@ -1,7 +1,8 @@
-//! A large file of text, decoded by all cores, for tables that nobody has declared.
+//! Decodes a large text file in parallel, for tables with an inferred schema.
 //!
-//! Invariant: the batches come in the order of the file, each with the same rows that one core finds. Whatever is out of the ordinary, as is the
-//! file's end, is left to the reader that goes through the records one after the other: it says where something is wrong.
+//! Invariant: batches are returned in file order, with the same rows as sequential decoding. Anything
+//! unusual, including the end of the file, falls back to the sequential reader, which reports the location of
+//! errors.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -19,14 +20,14 @@ use streamkeeper_types::schema::Field;
 
 use super::source::FileRange;
 
-/// What a core decodes at a time.
+/// The size of the chunk that one thread decodes at a time.
 const CHUNK_BYTES: usize = 1 << 20;
-/// A shorter rest of a file is not worth the threads.
+/// If less of the file remains, threads are not worth starting.
 const LEAST_BYTES: u64 = if cfg!(test) { 0 } else { 32 << 20 };
-/// More cores than this wait for the one that goes on with the rows.
+/// Maximum number of decoder threads. More would only wait for the thread that consumes the rows.
 const MOST_CORES: usize = 8;
 
-/// Batches, each with how much of the text it ends behind; `None`: something is not as usual.
+/// Decoded batches, each with its end offset in the chunk; `None` if the chunk needs the sequential reader.
 type Decoded = Option<Vec<(RecordBatch, u64)>>;
 
 struct Chunk {
@@ -49,7 +50,7 @@ pub(super) struct Ahead {
     work: Sender<Chunk>,
 }
 
-/// What comes next.
+/// The next result of parallel decoding.
 pub(super) enum Next {
     Batch(RecordBatch),
     /// The other reader goes on, from where the range stands.

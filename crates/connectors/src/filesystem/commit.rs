@@ -1,10 +1,11 @@
-//! Showing the files that a checkpoint holds, once.
+//! Commits the files of a checkpoint exactly once.
 //!
-//! To commit a file is to rename it. From then on it is its readers', who may take it away at any moment. A restore commits again all that
-//! its checkpoint holds, and finds neither the hidden file nor the visible one: was it shown and taken, or lost before anybody saw it? The
-//! **mark** tells, a hidden file for each subtask. Before the first of a checkpoint's files is renamed, the mark is made as many bytes
-//! long as the checkpoint's number: that needs no room on a full disk, and lasts as the renames do, which follow it in the same directory.
-//! The commit that is a writer's last removes the mark.
+//! A file is committed by renaming it. After that, consumers may remove it at any time. A restore repeats all
+//! commits of its checkpoint, and may find neither the hidden nor the visible file: either it was committed
+//! and removed, or it was lost before the commit. The **commit marker**, a hidden file per subtask,
+//! distinguishes the two cases. Before the first of a checkpoint's files is renamed, the marker's length is
+//! set to the checkpoint id. That needs no space on a full disk, and is as durable as the renames that follow
+//! in the same directory. A writer's last commit removes the marker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -56,7 +57,7 @@ pub(super) fn sync_directory(directory: &Path) -> OperatorResult<()> {
 }
 
 fn exists(path: &Path) -> OperatorResult<bool> {
-    path.try_exists().map_err(|e| failed("look for", path, &e))
+    path.try_exists().map_err(|e| failed("access", path, &e))
 }
 
 /// The mark of the writer whose files are named `part-<writer>-…`.
@@ -93,7 +94,7 @@ impl PendingFile {
             // Whoever commits the same checkpoint renames between two looks.
             if exists(visible)? && exists(pending)? {
                 return Err(OperatorError::fatal(format!(
-                    "cannot commit {}: {} is there already, with other rows; move one of them away",
+                    "cannot commit {}: {} already exists with different rows; move one of them away",
                     pending.display(),
                     visible.display()
                 )));
@@ -108,9 +109,11 @@ impl PendingFile {
 
     /// Neither of its names is there: whether it had been shown.
     fn check_taken(&self) -> OperatorResult<()> {
-        let names = format!("neither {} nor {} is there", self.pending.display(), self.visible.display());
+        let names = format!("neither {} nor {} exists", self.pending.display(), self.visible.display());
         let Some((mark, checkpoint)) = self.mark() else {
-            return Err(OperatorError::fatal(format!("{names}, and the latter is no name of a file sink's")));
+            return Err(OperatorError::fatal(format!(
+                "{names}, and the latter is not a file sink's file name"
+            )));
         };
         let shown = match std::fs::metadata(&mark) {
             Ok(found) => Some(found.len()),
@@ -122,22 +125,23 @@ impl PendingFile {
             Some(shown) if shown >= checkpoint => {}
             _ if !exists(directory)? => {
                 let directory = directory.display();
-                return Err(OperatorError::recoverable(format!("{names}: directory {directory} is away")));
+                return Err(OperatorError::recoverable(format!("{names}: directory {directory} is missing")));
             }
             None if self.last => {}
             _ if !self.marked => tracing::warn!(
-                "{names}: somebody has taken it away, it is hoped after it was shown; the checkpoint is of a version that did not \
-                 write that down"
+                "{names}: assuming that it was removed after it was committed; the checkpoint is \
+                 from a version without commit markers"
             ),
             Some(_) => {
                 return Err(OperatorError::fatal(format!(
-                    "{names}: rows of checkpoint {checkpoint}, which is complete, were lost before they were shown (was a hidden file \
-                     deleted by hand?)"
+                    "{names}: rows of the completed checkpoint {checkpoint} were lost before they \
+                     were committed (was a hidden file deleted manually?)"
                 )));
             }
             None => {
                 return Err(OperatorError::recoverable(format!(
-                    "{names}, nor is {}, which says what was shown: the directory is another one, or was emptied of hidden files too",
+                    "{names}, nor does the commit marker {}: the directory was replaced, or its \
+                     hidden files were deleted too",
                     mark.display()
                 )));
             }
@@ -281,7 +285,7 @@ fn lengthen(mark: &Path, checkpoint: CheckpointId) -> OperatorResult<()> {
         known if known >= checkpoint => Ok(()),
         _ => file.set_len(checkpoint),
     });
-    lengthened.map_err(|e| failed("write down in", mark, &e))
+    lengthened.map_err(|e| failed("update the commit marker", mark, &e))
 }
 
 fn remove(path: &Path) -> OperatorResult<()> {
@@ -296,7 +300,7 @@ pub(super) fn attempt_of(rest: &str) -> Option<u32> {
     rest.split('-').nth(1)?.strip_prefix('a')?.parse().ok()
 }
 
-/// What a committable is.
+/// A deserialized committable.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Decoded {
@@ -306,7 +310,7 @@ enum Decoded {
 
 fn decode(bytes: &[u8]) -> OperatorResult<Decoded> {
     serde_json::from_slice(bytes).map_err(|e| {
-        OperatorError::fatal(format!("the checkpoint names a file to commit that cannot be read: {e}"))
+        OperatorError::fatal(format!("cannot deserialize a pending file in the checkpoint: {e}"))
     })
 }
 

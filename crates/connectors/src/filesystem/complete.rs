@@ -1,7 +1,9 @@
-//! When a partition is complete, and who tells: a file such as `_SUCCESS` in its directory.
+//! Partition commit: decides when a partition is complete, and writes a success file such as `_SUCCESS` into
+//! its directory.
 //!
-//! Invariants: all rows of a partition come to one writer, which also knows how far event time is on all of its inputs. The file is written
-//! behind the rows of the checkpoint at which the partition was complete, and never sooner than they can be seen.
+//! Invariants: all rows of a partition go to one writer, which knows the watermark of all its inputs. The
+//! success file is written after the rows of the checkpoint at which the partition became complete, never
+//! before they are visible.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,10 +16,10 @@ use streamkeeper_dataflow::{OperatorError, OperatorResult};
 
 use super::partition_time::{PartitionTime, Zone};
 
-/// Partitions of one subtask that may wait for their commit. Every checkpoint holds them all.
+/// Maximum number of uncommitted partitions per subtask. Every checkpoint stores them all.
 const MAX_WAITING: usize = 500_000;
 
-/// What a table's options say of its partitions.
+/// A table's partition commit options.
 #[derive(Debug, Clone)]
 pub(crate) struct Completion {
     pub(crate) trigger: Trigger,
@@ -26,7 +28,7 @@ pub(crate) struct Completion {
     pub(crate) file: String,
 }
 
-/// What a partition's age is measured by.
+/// The partition commit trigger: processing time or partition time.
 #[derive(Debug, Clone)]
 pub(crate) enum Trigger {
     /// The clock, since its first row came.
@@ -35,7 +37,7 @@ pub(crate) enum Trigger {
     PartitionTime(PartitionTime, Zone),
 }
 
-/// A partition that has rows since it was last told to be complete.
+/// A partition that has received rows since it was last committed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Waiting {
     directory: PathBuf,
@@ -43,7 +45,7 @@ struct Waiting {
     due_ms: Option<i64>,
 }
 
-/// A partition that is complete once the checkpoint is: a committable.
+/// A committable for a partition that is complete once the checkpoint completes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CompletePartition {
     /// The file that says so.
@@ -52,7 +54,7 @@ pub(super) struct CompletePartition {
     pub(super) writer: String,
 }
 
-/// The partitions of a writer that are not complete.
+/// Tracks a writer's uncommitted partitions.
 pub(super) struct Incomplete {
     completion: Completion,
     clock: Arc<dyn Clock>,
@@ -70,8 +72,9 @@ impl Incomplete {
     ) -> OperatorResult<Self> {
         let mut waiting = BTreeMap::new();
         for item in known {
-            let Waiting { directory, due_ms } = serde_json::from_slice(item)
-                .map_err(|e| OperatorError::fatal(format!("the checkpoint holds no partition: {e}")))?;
+            let Waiting { directory, due_ms } = serde_json::from_slice(item).map_err(|e| {
+                OperatorError::fatal(format!("cannot deserialize a pending partition in the checkpoint: {e}"))
+            })?;
             waiting.insert(directory, due_ms);
         }
         Ok(Self { completion, clock, watermark: MIN_WATERMARK, waiting, has_finished: false })
@@ -131,7 +134,7 @@ impl Incomplete {
             !is_complete
         });
         let encoded = complete.iter().map(serde_json::to_vec).collect::<Result<Vec<_>, _>>();
-        encoded.map_err(|e| OperatorError::fatal(format!("cannot store the name of a partition: {e}")))
+        encoded.map_err(|e| OperatorError::fatal(format!("cannot serialize a partition name: {e}")))
     }
 
     /// What a checkpoint has to hold.

@@ -1,6 +1,7 @@
-//! Records of files that cannot be read, as lines of JSON in a directory of their own, where they can be read as a table.
+//! Writes malformed records to a dead letter directory as JSON lines, which can be read as a table.
 //!
-//! Invariant: they are on the disk before the rows behind them are handed on. So none is lost, and some are there twice after a restart.
+//! Invariant: they are on disk before the following rows are emitted. So none is lost, and some may be
+//! duplicated after a restart.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -14,7 +15,7 @@ use streamkeeper_files::disk;
 use streamkeeper_files::path::is_remote;
 use streamkeeper_text::base64;
 
-/// What waits to be written is no more than this and a record.
+/// Maximum size of the write buffer, plus one record.
 const MAX_BYTES: usize = 1 << 20;
 
 pub(super) struct DeadLetters {
@@ -77,7 +78,10 @@ impl DeadLetters {
     fn write(&mut self) -> OperatorResult<()> {
         self.try_write().map_err(|e| {
             let directory = self.directory.display();
-            OperatorError::io(format!("cannot write a record that cannot be read to {directory}"), &e)
+            OperatorError::io(
+                format!("cannot write a malformed record to the dead letter directory {directory}"),
+                &e,
+            )
         })?;
         self.lines.clear();
         Ok(())

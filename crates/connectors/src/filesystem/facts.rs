@@ -1,5 +1,5 @@
-//! What is known of a file's rows without reading them: its name, size and time, and the partition that its directories stand for
-//! (`dt=2024-05-01/kind=a`).
+//! Columns that are constant per file: metadata such as its name, size and modification time, and the
+//! partition values in its path (`dt=2024-05-01/kind=a`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub(crate) enum Fact {
     Partition(Field),
 }
 
-/// Where a column of the output comes from.
+/// Whether an output column comes from the file's rows or is constant per file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum From {
     /// The decoder's column.
@@ -61,7 +61,7 @@ pub(crate) enum From {
     File(usize),
 }
 
-/// The columns of a scan, of which some are facts.
+/// The output columns of a scan, some of which are constant per file.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Facts {
     pub(crate) known: Vec<Fact>,
@@ -115,9 +115,7 @@ impl Facts {
         });
         let text = text.ok_or_else(|| {
             let path = path.display();
-            OperatorError::fatal(format!(
-                "{path} is in no directory `{name}=…`, which would tell its partition"
-            ))
+            OperatorError::fatal(format!("{path} is not below a partition directory `{name}=…`"))
         })?;
         let mut column = Column::new(&field.data_type);
         let bytes = text.as_bytes();
@@ -142,7 +140,7 @@ impl Facts {
         if !fits {
             let (path, data_type) = (path.display(), &field.data_type);
             return Err(OperatorError::fatal(format!(
-                "{path}: the partition `{name}` is no {data_type}: {text}"
+                "{path}: the value of partition `{name}` is not a valid {data_type}: {text}"
             )));
         }
         Ok(column.finish()?)

@@ -1,7 +1,8 @@
-//! The files that a job knows of a table, so that it goes on where it was when the table has moved to another folder.
+//! Identifies a table's files, so that a job can resume after the table has moved to another directory.
 //!
-//! Invariant: a file is the one that is known if it has the same name below the table's path and begins with the same bytes, of which there
-//! is at least one. Objects in S3 are not looked at: of a table there, or that was there, each file is read on where it was.
+//! Invariant: two files are the same if they have the same name relative to the table's path and the same
+//! non-empty prefix. S3 objects are not compared: if the table is or was in S3, each file is resumed at its
+//! old location.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use streamkeeper_formats::file::files::{InputFile, is_glob};
 use super::source::{FileRange, decode_split, encode_split};
 use super::version::{BEGINNING_BYTES, Beginning, beginning};
 
-/// Files by their names below a folder.
+/// Fingerprints of files, by name relative to a root directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Known {
     /// The table's.
@@ -93,8 +94,9 @@ impl Known {
             return Ok(None);
         }
         Err(OperatorError::fatal(format!(
-            "the checkpoint holds how far {} was read, and it is neither there nor, as {}, in the table's path: put it back into one of them. \
-             A file is known by its name below the path and by how it begins",
+            "the checkpoint has a read position in {}, but the file is neither there nor at {} in \
+             the table's path: restore it to one of these locations. Files are identified by their \
+             relative name and their first bytes",
             range.path.display(),
             root.join(name).display()
         )))
@@ -156,6 +158,6 @@ mod tests {
         assert_eq!(moved("other").unwrap(), Some(old.path().join("other")));
         assert_eq!(moved("stays").unwrap(), Some(old.path().join("stays")));
         assert_eq!(moved("empty").unwrap(), None);
-        assert!(moved("gone").unwrap_err().to_string().contains("put it back"));
+        assert!(moved("gone").unwrap_err().to_string().contains("restore it"));
     }
 }

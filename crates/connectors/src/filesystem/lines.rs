@@ -1,4 +1,5 @@
-//! Lines of text files, for the typed API: the file table of format `raw`, its rows as `String`s.
+//! The text file source of the typed API: a `filesystem` table with format `raw`, whose rows become
+//! `String`s.
 
 use std::path::PathBuf;
 
@@ -16,10 +17,11 @@ use streamkeeper_types::schema::{DataType, Field};
 use super::facts::Facts;
 use super::source::{FileSource as TableSource, Selection};
 
-/// A source of files.
+/// A source that reads files.
 ///
-/// What the `filesystem` connector of SQL does: a path is a file, a directory with all below it, or has `*` and `?` in its names; files
-/// that end in `.gz` are decompressed; a large plain file is read by several subtasks; positions are in the checkpoint.
+/// It behaves like SQL's `filesystem` connector. A path is a file, a directory (read recursively), or a glob
+/// with `*` and `?`. Files that end in `.gz` are decompressed, a large uncompressed file is read by several
+/// subtasks, and read positions are checkpointed.
 #[derive(Debug, Clone)]
 pub struct FileSource {
     path: PathBuf,

@@ -1,21 +1,22 @@
-//! `filesystem`: files as a table.
+//! The `filesystem` connector.
 //!
-//! - [`table`]: a table's options, and what they make
-//! - [`known`]: which of them a job knows, when the table has moved
-//! - [`source`]: the splits of those files, and who reads which
-//! - [`reader`]: who reads splits; [`records`]: a split's bytes, decoded
-//! - [`ahead`]: a large file, decoded by all cores
-//! - [`dead_letters`]: records that cannot be read
-//! - [`facts`]: columns that a file's name and directories tell
-//! - [`watch`]: files that come while the table is read, in [`shares`]; [`tail`]: lines that are added to them
-//! - [`version`]: whether a file is still the one that was read
-//! - [`sink`]: rows into files that appear when, and only when, their checkpoint is durable
-//! - [`writer`]: the files of one directory; [`pending`]: closed files that wait for a checkpoint; [`sync`]: their `fsync`
-//! - [`partitioned`]: rows into a directory for each partition
-//! - [`complete`]: which partitions are complete, by [`partition_time`]
-//! - [`commit`]: how they appear, and what is known when they are gone
-//! - [`uploads`]: the same in S3
-//! - [`lines`]: lines of text as typed records
+//! - [`table`]: parses table options, and creates the source or sink
+//! - [`known`]: recognizes files after the table has moved
+//! - [`source`]: file splits and their assignment
+//! - [`reader`]: reads splits; [`records`]: decodes a split's bytes
+//! - [`ahead`]: parallel decoding of a large file
+//! - [`dead_letters`]: stores malformed records
+//! - [`facts`]: metadata and partition columns
+//! - [`watch`]: continuous file discovery, divided into [`shares`]; [`tail`]: lines appended to files
+//! - [`version`]: detects a replaced file
+//! - [`sink`]: writes files that become visible exactly when their checkpoint is durable
+//! - [`writer`]: the files of one directory; [`pending`]: closed files that wait for a checkpoint; [`sync`]:
+//!   their `fsync`
+//! - [`partitioned`]: one directory per partition
+//! - [`complete`]: partition commit, using [`partition_time`]
+//! - [`commit`]: commits files, and verifies the commit of missing ones
+//! - [`uploads`]: the same for S3
+//! - [`lines`]: text lines as typed records
 //!
 //! Listing, opening and decompressing files is in `streamkeeper_formats::file`.
 mod ahead;

@@ -1,8 +1,9 @@
-//! The time that the values of a partition stand for, as Flink finds it: `dt=2024-05-01/hour=08` is 2024-05-01 08:00:00.
+//! Extracts a timestamp from partition values, like Flink's partition time extractor: `dt=2024-05-01/hour=08`
+//! is 2024-05-01 08:00:00.
 
 use chrono::{NaiveDate, NaiveDateTime, Offset, TimeDelta, TimeZone};
 
-/// How the time is made of the values.
+/// The pattern and formatter that turn partition values into a timestamp.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PartitionTime {
     /// With `$column` for a value; without one, the first value is the time.
@@ -32,7 +33,8 @@ impl PartitionTime {
             let values: Vec<String> =
                 values.iter().map(|(name, value)| format!("{name}={}", value.unwrap_or("NULL"))).collect();
             format!(
-                "partition {} has no time: '{text}' is none. Set 'partition.time-extractor.timestamp-pattern', such as '$dt $hour:00:00', or \
+                "cannot extract the time of partition {}: '{text}' is not a timestamp. Set \
+                 'partition.time-extractor.timestamp-pattern', such as '$dt $hour:00:00', or \
                  'partition.time-extractor.timestamp-formatter', such as 'yyyyMMdd'",
                 values.join("/")
             )
@@ -114,7 +116,7 @@ impl Formatter {
                         count += 1;
                     }
                     if count > if matches!(c, 'S') { 9 } else { 4 } || (c == 'M' && count > 2) {
-                        return Err(format!("'{}' is no number", c.to_string().repeat(count)));
+                        return Err(format!("'{}' is not a numeric field", c.to_string().repeat(count)));
                     }
                     parts.push(Part::Number(if c == 'u' { 'y' } else { c }, count));
                 }

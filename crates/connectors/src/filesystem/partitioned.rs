@@ -1,7 +1,7 @@
-//! Rows into a directory for each partition, with a writer of its own.
+//! Writes rows to one directory per partition, each with its own writer.
 //!
-//! Invariants: a checkpoint closes all files and drops their writers, so a partition that gets no rows costs nothing. Between checkpoints the buffers
-//! of all partitions together stay within a budget.
+//! Invariants: a checkpoint closes all files and drops their writers, so an idle partition costs nothing.
+//! Between checkpoints, the buffers of all partitions together stay within a memory budget.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -23,7 +23,7 @@ use super::facts::directory;
 use super::pending::PendingFiles;
 use super::writer::{FileWriter, WriterOptions};
 
-/// Files that a subtask may write for one checkpoint, which has to name them all.
+/// Maximum number of files per subtask and checkpoint. The checkpoint lists them all.
 const MAX_PENDING_FILES: usize = 500_000;
 
 /// The memory for the buffers of one subtask's partitions. A larger budget makes fewer, larger files of Parquet and in S3.
@@ -31,7 +31,7 @@ pub(super) fn buffer_budget(context: &OperatorContext) -> usize {
     (context.memory.limit() / 4 / context.parallelism.max(1)).clamp(32 << 20, 256 << 20)
 }
 
-/// By which columns a table is partitioned.
+/// A table's partition columns and partition options.
 #[derive(Debug, Clone)]
 pub(crate) struct Partitions {
     pub(crate) names: Vec<String>,

@@ -16,7 +16,7 @@ use super::commit::{PendingFile, make_mark};
 use super::sync::sync_all;
 use super::uploads::PendingObject;
 
-/// A whole file that is not visible.
+/// A complete file that is not yet visible.
 pub(super) enum Closed {
     File { path: PathBuf, is_synced: bool },
     Upload(Pending),
@@ -93,7 +93,7 @@ impl PendingFiles {
                         serde_json::to_vec(&PendingFile { pending, visible, marked: true, last, replaces })
                     }
                 };
-                let failed = |e| OperatorError::fatal(format!("cannot store the name of a file: {e}"));
+                let failed = |e| OperatorError::fatal(format!("cannot serialize a file name: {e}"));
                 committables.push(stored.map_err(failed)?);
             }
         }

@@ -1,6 +1,6 @@
-//! Reads splits of files, one after the other, in bounded memory.
+//! Reads file splits one after another, in bounded memory.
 //!
-//! Invariant: the position of a split is that of the first record that `poll` has not returned.
+//! Invariant: a split's position is that of the first record that `poll` has not returned.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -35,7 +35,8 @@ use super::tail::{self, Tail};
 use super::version::Version;
 use crate::pace::{Onward, Pace};
 
-/// A query that needs no more batches than these is done before other cores have begun.
+/// The number of batches decoded sequentially before parallel decoding starts. A query that needs no more
+/// would finish before the threads start.
 const BATCHES_ALONE: u32 = 32;
 
 pub(crate) struct FileReader {
@@ -71,7 +72,7 @@ pub(crate) struct FileReader {
     until_ahead: Option<u32>,
 }
 
-/// How far a file was read.
+/// The position at which a file was read to its end.
 pub(super) struct Ended {
     pub(super) path: PathBuf,
     pub(super) tail: Tail,
@@ -212,13 +213,14 @@ impl FileReader {
             let shown = path.display();
             if !self.follows {
                 return Err(OperatorError::fatal(format!(
-                    "{shown} is not the file that had been read up to {position} when the checkpoint was taken: another one has taken its \
-                     name. Put that one back, or start without the checkpoint"
+                    "{shown} is not the file that had been read up to {position} when the checkpoint \
+                     was taken: it was replaced. Restore the original file, or start without the \
+                     checkpoint"
                 )));
             }
             let told = format!(
-                "{shown} was replaced before it was read to its end, and is read from its first line on: what was behind byte {position} of \
-                 the earlier file was not read"
+                "{shown} was replaced before it was read to its end, and is read again from its \
+                 first line: the old file was not read after byte {position}"
             );
             notice::lost(0, told);
             *range = FileRange { path: path.clone(), start: 0, end: None, position: None, version: None };
@@ -248,7 +250,7 @@ impl FileReader {
                 Rows::Arrow(range, Box::new(rows))
             }
             (FileFormat::Parquet(_) | FileFormat::Arrow, None) => {
-                return Err(OperatorError::fatal("no columns are wanted of a file"));
+                return Err(OperatorError::fatal("no columns were requested from the file"));
             }
         };
         Ok(Open { id, facts, rows })
@@ -305,8 +307,9 @@ impl FileReader {
         } else {
             if range.position.is_some() || !self.is_first_attempt {
                 return Err(OperatorError::fatal(format!(
-                    "{} is no regular file but a pipe: what was read of it before the job failed or was stopped cannot be read again. \
-                     Start the job anew, or write the data to a file first",
+                    "{} is a pipe, not a regular file: the data read before the job failed or was \
+                     stopped cannot be replayed. Restart the job from scratch, or write the data to \
+                     a file first",
                     path.display()
                 )));
             }
@@ -362,8 +365,8 @@ impl FileReader {
 fn explained(error: OperatorError, inferred: Option<&str>) -> OperatorError {
     match inferred {
         Some(name) if !error.is_recoverable() => OperatorError::fatal(format!(
-            "{error}. The columns were inferred from the beginning of the data: SHOW CREATE TABLE '{name}' prints a statement in which you \
-             can change them, and a STRING takes any value"
+            "{error}. The columns were inferred from the beginning of the data: SHOW CREATE TABLE \
+             '{name}' prints a statement in which you can change them; STRING accepts any value"
         )),
         _ => error,
     }

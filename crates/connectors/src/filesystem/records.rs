@@ -1,4 +1,4 @@
-//! The records of a split of a text file: a buffer that is filled, decoded and moved on.
+//! Reads the records of a text file split through a sliding buffer.
 
 use std::io::Read;
 use std::path::Path;
@@ -16,12 +16,12 @@ use streamkeeper_text::NotUtf8;
 use super::dead_letters::{DeadLetters, no_text};
 use super::source::FileRange;
 
-/// What is read from a file at a time.
+/// The number of bytes read from a file at a time.
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
-/// A longer record is taken for a malformed one.
+/// A longer record is treated as malformed.
 const MAX_RECORD_BYTES: usize = 16 << 20;
 
-/// What comes next of a split.
+/// The result of polling a split.
 pub(super) enum Next {
     Batch(RecordBatch),
     /// There is no more at the moment.
@@ -52,7 +52,7 @@ pub(super) struct OpenSplit {
     pub(super) grows: bool,
 }
 
-/// The number of a file's line that is read, for those who ask for it again and again.
+/// Tracks the current line number of a file, for repeated lookups.
 pub(super) struct Lines {
     pub(super) are_counted: bool,
     /// Where the first of them is.
@@ -71,7 +71,7 @@ impl Lines {
     }
 }
 
-/// Where the text of a split comes from.
+/// The input of a split: a file or a pipe.
 pub(super) enum Text {
     File(Box<dyn Read + Send>),
     /// With the number of its lines up to the position, which cannot be counted later.

@@ -1,4 +1,5 @@
-//! The files of a watched table, in shares: as many as there were readers when the job began. Each is a split that never ends.
+//! Divides the files of a monitored table into shares, one per reader at the job's start. Each share is an
+//! unbounded split.
 
 use std::path::{Path, PathBuf};
 
@@ -12,15 +13,15 @@ use super::known::root;
 use super::source::{FileRange, encode_split};
 use super::tail::Tail;
 
-/// Stands at the beginning of a share's payload.
+/// The magic bytes at the start of a share's payload.
 const MAGIC: &[u8] = b"share2";
-/// The same of earlier builds, which did not read on in a file.
+/// The magic bytes of earlier builds, which did not tail files.
 const MAGIC_1: &[u8] = b"share1";
 
-/// By this a file is known: a hash of its name.
+/// Identifies a file by a hash of its name.
 pub(super) type Name = [u8; 16];
 
-/// What is kept of a share.
+/// The checkpointed state of a share.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Share {
     pub(super) number: u32,
@@ -35,7 +36,7 @@ pub(super) struct Share {
     pub(super) tails: Vec<(Name, Tail)>,
 }
 
-/// As earlier builds kept it.
+/// The state of a share, as stored by earlier builds.
 #[derive(Serialize, Deserialize)]
 struct Share1 {
     number: u32,
@@ -92,14 +93,15 @@ impl Share {
     }
 
     pub(super) fn split(&self) -> OperatorResult<Split> {
-        let payload = postcard::to_extend(self, MAGIC.to_vec())
-            .map_err(|e| OperatorError::fatal(format!("cannot store which files were read: {e}")))?;
+        let payload = postcard::to_extend(self, MAGIC.to_vec()).map_err(|e| {
+            OperatorError::fatal(format!("cannot serialize the list of processed files: {e}"))
+        })?;
         Ok(Split { id: self.id(), payload, watermark: MIN_WATERMARK })
     }
 
     /// `None`: it is a part of a file.
     pub(super) fn of(split: &Split) -> OperatorResult<Option<Self>> {
-        let damaged = |e| OperatorError::fatal(format!("split {} is damaged: {e}", split.id));
+        let damaged = |e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id));
         if let Some(payload) = split.payload.strip_prefix(MAGIC_1) {
             let share: Share1 = postcard::from_bytes(payload).map_err(damaged)?;
             return share.now().map(Some);
@@ -109,11 +111,11 @@ impl Share {
     }
 }
 
-/// Stands at the beginning of the payload of several splits.
+/// The magic bytes at the start of a payload that bundles several splits.
 pub(super) const SEVERAL: &[u8] = b"several1";
 
-/// Hands out shares, and parts of files that were begun before the table was watched. A reader that has a share never asks again, so each
-/// gets all of its splits in one.
+/// Assigns shares, and file ranges that were started before the table was monitored. A reader with a share
+/// never requests another split, so each reader gets all its splits in one bundle.
 pub(super) struct ShareEnumerator {
     /// By reader, which is always the same one for a split.
     splits: Vec<Vec<Split>>,
@@ -130,7 +132,7 @@ impl ShareEnumerator {
         if let Some(several) = split.payload.strip_prefix(SEVERAL) {
             match postcard::from_bytes::<Vec<Split>>(several) {
                 Ok(splits) => splits.into_iter().for_each(|split| self.add(split)),
-                Err(error) => tracing::error!("split {} is damaged: {error}", split.id),
+                Err(error) => tracing::error!("split {} is corrupt: {error}", split.id),
             }
             return;
         }
@@ -162,6 +164,6 @@ impl SplitEnumerator for ShareEnumerator {
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
         let left: Vec<&Split> = self.splits.iter().flatten().collect();
         serde_json::to_vec(&left)
-            .map_err(|e| OperatorError::fatal(format!("cannot store which files were read: {e}")))
+            .map_err(|e| OperatorError::fatal(format!("cannot serialize the list of processed files: {e}")))
     }
 }

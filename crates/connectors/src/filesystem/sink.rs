@@ -1,9 +1,9 @@
-//! Rows into files, exactly once.
+//! The exactly-once file sink.
 //!
-//! A writer fills a hidden file. At a barrier (or when it is large enough) the file is made durable and closed; the
-//! committable names it and the name that it will have. Committing renames it (see `commit`). Hence what can be seen in the
-//! directory is whole, and was computed up to a durable checkpoint. Names hold lineage, operator, subtask, checkpoint
-//! and a sequence number, so that no two attempts share one.
+//! A writer fills a hidden file. At a barrier, or when the file is large enough, it is synced and closed; the
+//! committable holds its current and its final name. The commit renames it (see `commit`). So every visible
+//! file is complete and belongs to a durable checkpoint. Names contain the lineage, operator, subtask,
+//! checkpoint and a sequence number, so no two attempts share one.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,12 +1,15 @@
-//! The splits of a file table.
+//! The file source and its splits.
 //!
-//! A compressed file is one split, and so is a file whose rows are needed in their order: who is late depends on it. Another plain
-//! file is cut into ranges of at most 16 MiB when several readers share the work, and then read by this rule: a range's first record is the first one that starts after a line end at or after
-//! its begin (the byte before it counted in), its last the last one that starts before such a place at or after its
-//! end. A file in which a line end may be part of a value is never cut: it holds a quote or an escape character. Nor is UTF-16.
+//! A compressed file is one split. So is a file whose row order matters, because the order determines which
+//! rows are late. Other files are cut into ranges of at most 16 MiB when there are several readers. A range
+//! starts with the first record after a line end at or after its start (counting the preceding byte), and
+//! ends with the last record that starts before the corresponding point at or after its end. A file that
+//! contains a quote or escape character is never cut, because a line end may be part of a value. Nor is a
+//! UTF-16 file.
 //!
-//! The files are those that were there when the job began, unless others are [watched](super::watch) for. When the table's path is another one after a restore, each is read on there
-//! ([`known`](super::known)), and the files that are only there are read as well.
+//! The source reads the files that existed when the job started, unless it [monitors](super::watch) the path.
+//! If the table's path has changed after a restore, each file is resumed at the new path
+//! ([`known`](super::known)), and files that exist only there are read as well.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -41,11 +44,11 @@ use super::shares::{Share, ShareEnumerator};
 use super::version::Version;
 use super::watch::WatchingReader;
 
-/// The most bytes of a plain file in one split, when it is shared among readers.
+/// Maximum size of a split when an uncompressed file is divided among readers.
 const SPLIT_BYTES: u64 = 16 << 20;
 
-/// Which bytes of which file, and how far they were read. Of a file that is stored by columns: which row groups, and how many of the
-/// file's rows were read.
+/// A byte range of a file, and the read position in it. For a columnar file: a range of row groups, and the
+/// number of the file's rows that were read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FileRange {
     pub(crate) path: PathBuf,
@@ -60,7 +63,7 @@ pub(crate) struct FileRange {
     pub(crate) version: Option<Version>,
 }
 
-/// A table of files.
+/// The source of a `filesystem` table.
 #[derive(Clone)]
 pub(crate) struct FileSource {
     pub(crate) path: PathBuf,
@@ -85,7 +88,7 @@ pub(crate) struct FileSource {
     pub(crate) selection: Selection,
 }
 
-/// Which files below the path are read, and whether others may come.
+/// Which files below the path are read, and whether new ones are monitored.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Selection {
     /// Whole paths match it.
@@ -250,7 +253,7 @@ impl FileSource {
 /// A split of a range. Its id tells a person which bytes it is.
 pub(crate) fn encode_split(range: &FileRange) -> OperatorResult<Split> {
     let payload = serde_json::to_vec(range)
-        .map_err(|e| OperatorError::fatal(format!("cannot store the position in a file: {e}")))?;
+        .map_err(|e| OperatorError::fatal(format!("cannot serialize a file position: {e}")))?;
     let id = format!("{}@{}", range.path.display(), range.start);
     Ok(Split { id, payload, watermark: MIN_WATERMARK })
 }
@@ -258,10 +261,10 @@ pub(crate) fn encode_split(range: &FileRange) -> OperatorResult<Split> {
 /// The range that a split stands for.
 pub(crate) fn decode_split(split: &Split) -> OperatorResult<FileRange> {
     serde_json::from_slice(&split.payload)
-        .map_err(|e| OperatorError::fatal(format!("split {} is not one of a file source: {e}", split.id)))
+        .map_err(|e| OperatorError::fatal(format!("split {} is not a file split: {e}", split.id)))
 }
 
-/// What a checkpoint holds of an enumerator.
+/// The checkpointed state of the enumerator.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Stored {
@@ -274,7 +277,7 @@ enum Stored {
 }
 
 fn not_ours(error: serde_json::Error) -> OperatorError {
-    OperatorError::fatal(format!("the checkpoint holds no splits of a file source: {error}"))
+    OperatorError::fatal(format!("cannot deserialize the file source's splits in the checkpoint: {error}"))
 }
 
 struct FileEnumerator {
@@ -311,7 +314,7 @@ impl SplitEnumerator for FileEnumerator {
     fn snapshot(&self) -> OperatorResult<Vec<u8>> {
         let splits = self.returned.iter().chain(&self.pending).cloned().collect();
         serde_json::to_vec(&Stored::Files { known: self.known.clone(), splits })
-            .map_err(|e| OperatorError::fatal(format!("cannot store the splits: {e}")))
+            .map_err(|e| OperatorError::fatal(format!("cannot serialize the splits: {e}")))
     }
 }
 

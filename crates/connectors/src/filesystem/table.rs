@@ -1,4 +1,4 @@
-//! `'connector' = 'filesystem'`: a table's options, and what they make.
+//! Parses the options of `'connector' = 'filesystem'` and creates the source or sink.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -65,32 +65,35 @@ const OPTIONS: &[Declared] = &[
     text(
         "path",
         "required",
-        "a file, a directory with everything below it, or a pattern with `*` and `?`. As a sink: a directory. Relative paths start at the \
-         current directory. `s3://bucket/path` is in [S3](#files-in-s3)",
+        "a file, a directory (read recursively), or a glob with `*` and `?`. For a sink: a \
+         directory. Relative paths start at the current directory. `s3://bucket/path` is in \
+         [S3](#files-in-s3)",
     ),
     text("format", "required", "one of the [formats](formats.md)"),
-    text("source.monitor-interval", "none", "looks for new files so often; the table then has no end"),
+    text("source.monitor-interval", "none", "how often to check for new files; makes the table unbounded"),
     text("source.path.regex-pattern", "all", "reads only files whose whole absolute path matches"),
     text(
         DEAD_LETTERS,
         "none",
-        "a directory for [records that cannot be read](formats.md#records-that-cannot-be-read); otherwise the job fails at the first",
+        "dead letter directory for [records that cannot be \
+         read](formats.md#records-that-cannot-be-read); without it the first such record fails the \
+         job",
     ),
     text(
         "source.max-rows-per-second",
         "no limit",
-        "reads more slowly, to replay recorded data; an addition to Flink. The subtasks share the rate",
+        "rate limit for replaying recorded data, shared by all subtasks; not in Flink",
     ),
-    text("sink.rolling-policy.file-size", "128 MB", "a file is closed at this size"),
-    text("sink.rolling-policy.rollover-interval", "30 min", "and at this age"),
-    text("partition.default-name", "`__DEFAULT_PARTITION__`", "the partition of NULL"),
+    text("sink.rolling-policy.file-size", "128 MB", "a file is rolled at this size"),
+    text("sink.rolling-policy.rollover-interval", "30 min", "a file is rolled at this age"),
+    text("partition.default-name", "`__DEFAULT_PARTITION__`", "the partition name for NULL"),
     ignored("sink.parallelism"),
     needless("sink.rolling-policy.check-interval"),
     needless("sink.rolling-policy.inactivity-interval"),
     needless("source.report-statistics"),
 ];
 
-/// Of tables that are `PARTITIONED BY`.
+/// Options of tables that are `PARTITIONED BY`.
 const PARTITION_OPTIONS: &[Declared] = &[
     text(
         "sink.partition-commit.policy.kind",
@@ -100,37 +103,38 @@ const PARTITION_OPTIONS: &[Declared] = &[
     choice(
         "sink.partition-commit.trigger",
         &["process-time", "partition-time"],
-        "it is so after the delay since its first row came, or since the time that its columns tell, by the watermark",
+        "a partition is committed when the delay has passed since its first row (`process-time`), or \
+         when the watermark passes its partition time plus the delay (`partition-time`)",
     ),
-    text("sink.partition-commit.delay", "0", "such as `1 h`, for partitions of an hour"),
+    text("sink.partition-commit.delay", "0", "for example `1 h` for hourly partitions"),
     text("sink.partition-commit.success-file.name", "`_SUCCESS`", ""),
     text(
         "sink.partition-commit.watermark-time-zone",
         "`UTC`",
-        "of the time that the columns tell, if the watermark is on a TIMESTAMP_LTZ",
+        "time zone of the partition time, if the watermark is on a TIMESTAMP_LTZ",
     ),
     text(
         "partition.time-extractor.timestamp-pattern",
         "the first column",
-        "how the columns make a time, such as `$dt $hour:00:00`",
+        "builds a timestamp from the partition columns, such as `$dt $hour:00:00`",
     ),
     text(
         "partition.time-extractor.timestamp-formatter",
         "`yyyy-MM-dd HH:mm:ss`",
-        "how that is written, such as `yyyyMMdd`; numbers only",
+        "the format of that timestamp, such as `yyyyMMdd`; numeric fields only",
     ),
     flag(
         "sink.shuffle-by-partition.enable",
         "false",
-        "one subtask writes all rows of a partition, also without such a file",
+        "one subtask writes all rows of a partition, even without a success file",
     ),
     needless("partition.time-extractor.kind"),
 ];
 
 /// What Flink has, and what would change the result if it was passed over.
 fn refuse(options: &Options<'_>) -> Result<(), ConnectorError> {
-    options.refuse("auto-compaction", "files are not compacted")?;
-    options.refuse("compaction.file-size", "files are not compacted")
+    options.refuse("auto-compaction", "file compaction is not implemented")?;
+    options.refuse("compaction.file-size", "file compaction is not implemented")
 }
 
 /// Where the records go that cannot be read.
@@ -144,8 +148,10 @@ fn dead_letters(
     match format {
         FileFormat::Records(format) => format.check_dead_letters(DEAD_LETTERS)?,
         FileFormat::Parquet(_) | FileFormat::Arrow => {
-            let expected =
-                format!("for {}, whose files have no records that could be malformed", format.name());
+            let expected = format!(
+                "supported for {}, whose files have no individual records that could be malformed",
+                format.name()
+            );
             return Err(options.invalid(DEAD_LETTERS, text, &expected));
         }
     }
@@ -179,8 +185,8 @@ fn selection(options: &Options<'_>) -> Result<Selection, ConnectorError> {
 
 /// When a sink tells that a partition is complete; `None`: never.
 fn completion(options: &Options<'_>) -> Result<Option<Completion>, ConnectorError> {
-    options.refuse("sink.partition-commit.policy.class", "there are no classes of Java here")?;
-    options.refuse("partition.time-extractor.class", "there are no classes of Java here")?;
+    options.refuse("sink.partition-commit.policy.class", "Java classes cannot be loaded")?;
+    options.refuse("partition.time-extractor.class", "Java classes cannot be loaded")?;
     let mut tells = false;
     for policy in
         options.get("sink.partition-commit.policy.kind").into_iter().flat_map(|kinds| kinds.split(','))
@@ -188,10 +194,8 @@ fn completion(options: &Options<'_>) -> Result<Option<Completion>, ConnectorErro
         let (name, policy) = ("sink.partition-commit.policy.kind", policy.trim());
         match policy.to_ascii_lowercase().as_str() {
             "success-file" => tells = true,
-            "metastore" => options.refuse(name, "there is no metastore; success-file writes a file")?,
-            "custom" => {
-                options.refuse(name, "there are no classes of Java here; success-file writes a file")?
-            }
+            "metastore" => options.refuse(name, "there is no metastore; use success-file")?,
+            "custom" => options.refuse(name, "Java classes cannot be loaded; use success-file")?,
             _ => return Err(options.invalid(name, policy, "success-file")),
         }
     }

@@ -1,7 +1,7 @@
-//! Lines that are added to a watched file after it was read to its end.
+//! Tails a monitored file: reads the lines appended after it was read to its end.
 //!
-//! Pure but for a look at the file. Invariant: the position is behind a whole line, until a file has not changed for so long that
-//! what is behind its last line end is taken for a line as well.
+//! Pure, except for inspecting the file. Invariant: the position is at the end of a complete line, until the
+//! file has been unchanged for so long that its unterminated last line is treated as complete.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::source::FileRange;
 use super::version::Version;
 
-/// After this time without a change a last line without a line end is whole: who writes in blocks is in the middle of one for a while.
+/// An unterminated last line counts as complete after this long without a change. A block-buffered writer can
+/// stay in the middle of a line for a while.
 const QUIET_MS: i64 = 60_000;
 
 /// The length of a file in which nobody is in the middle of a last line.
@@ -33,7 +34,7 @@ pub(super) struct Tail {
     pub(super) took_rest: bool,
 }
 
-/// What has become of a file.
+/// How a file has changed since it was read.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// Nothing that could be read.

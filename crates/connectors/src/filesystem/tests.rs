@@ -1,4 +1,4 @@
-//! Files that are cut into small splits: whatever is read when, the rows are the same.
+//! Tests that files cut into small splits yield the same rows, in whatever order the splits are read.
 
 use std::path::Path;
 

@@ -1,8 +1,10 @@
-//! Files in S3, exactly once: a file is an upload that is completed when its checkpoint is durable, by whatever process.
+//! Exactly-once files in S3: each file is a multipart upload, which any process can complete once its
+//! checkpoint is durable.
 //!
-//! Invariant: nobody sees an object before its checkpoint is complete, and no rows are in two objects, since an upload can be completed
-//! once. An object may be taken away by its readers as soon as it can be seen. So what was shown is written down before, as for files
-//! ([`commit`](super::commit)): the **mark** of a writer is an object with the number of its latest checkpoint in it.
+//! Invariant: no object is visible before its checkpoint completes, and no row is in two objects, because an
+//! upload can be completed only once. Consumers may remove an object as soon as it is visible, so commits are
+//! recorded beforehand, as for local files ([`commit`](super::commit)): a writer's **commit marker** is an
+//! object that contains its latest checkpoint id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -18,7 +20,7 @@ use streamkeeper_files::upload::{Pending, complete, unfinished};
 
 use super::commit::{FileCommitter, attempt_of, failed, mark_of, short};
 
-/// A whole object that is not visible yet.
+/// A fully uploaded object that is not visible yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PendingObject {
     pub(super) object: Pending,
@@ -45,7 +47,8 @@ impl PendingObject {
     }
 }
 
-/// Commits what a checkpoint holds of a table, which may have been elsewhere when it was written.
+/// Commits a table's files from a checkpoint. The table may have had another location when the checkpoint was
+/// written.
 pub(super) struct TableCommitter {
     pub(super) files: FileCommitter,
 }
@@ -121,7 +124,9 @@ impl TableCommitter {
             .filter(|upload| {
                 is_left(&upload.path) && !kept.iter().any(|kept| kept.object.path == upload.path)
             })
-            .try_for_each(|upload| upload.abort().map_err(|e| failed("give up", &upload.path, &e)))
+            .try_for_each(|upload| {
+                upload.abort().map_err(|e| failed("abort the upload of", &upload.path, &e))
+            })
     }
 }
 
@@ -189,19 +194,20 @@ fn check_shown(object: &PendingObject, marked: Option<CheckpointId>) -> Operator
         Ok(about) => {
             let (path, found, bytes) = (path.display(), about.length, object.object.bytes);
             return Err(OperatorError::fatal(format!(
-                "cannot commit {path}: there is another object, of {found} bytes instead of {bytes}; move it away"
+                "cannot commit {path}: a different object exists there, with {found} bytes instead \
+                 of {bytes}; move it away"
             )));
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(failed("look for", path, &error)),
+        Err(error) => return Err(failed("access", path, &error)),
     }
     // Its readers have taken it.
     if object.last || marked.is_some_and(|marked| marked >= object.checkpoint) {
         return Ok(());
     }
     Err(OperatorError::fatal(format!(
-        "neither {} nor its upload is there: rows of checkpoint {}, which is complete, were lost before they were shown (did a rule of the \
-         bucket give up the upload?)",
+        "neither {} nor its upload exists: rows of the completed checkpoint {} were lost before they \
+         were committed (did a lifecycle rule of the bucket abort the upload?)",
         path.display(),
         object.checkpoint
     )))

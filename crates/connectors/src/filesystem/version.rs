@@ -1,4 +1,4 @@
-//! What tells a file from another one that has taken its name: how it begins, or the ETag of an object.
+//! Detects that a file was replaced under the same name, from its first bytes or from an object's ETag.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_files::path::is_remote;
 use streamkeeper_formats::file::zip;
 
-/// By so many bytes a file is told from another one of its name.
+/// The number of leading bytes that make up a file's fingerprint.
 pub(super) const BEGINNING_BYTES: u64 = 1024;
 
-/// How many bytes a file begins with, and their CRC-32.
+/// The length and CRC-32 of a file's leading bytes.
 pub(super) type Beginning = (u64, u32);
 
 pub(super) fn beginning(path: &Path, bytes: u64) -> io::Result<Beginning> {
@@ -27,7 +27,7 @@ pub(super) fn beginning(path: &Path, bytes: u64) -> io::Result<Beginning> {
     Ok((read.len() as u64, crc32fast::hash(&read)))
 }
 
-/// The file of which something was read.
+/// The identity of a file that has been partly read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Version {
     /// Of this machine. It may have grown since.

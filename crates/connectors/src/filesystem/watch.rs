@@ -1,11 +1,12 @@
-//! A table of files to which others are added while it is read.
+//! Continuous file monitoring: reads files that are added while the job runs.
 //!
-//! The files are shared by their names: each is one of a number of **shares**, as many as there were readers when the job began. A share is a
-//! split that never ends. Who has it looks for new files of it, reads them one after the other, and keeps in the checkpoint which ones there
-//! were and how far those were read that are open.
+//! Files are divided by name into **shares**, one per reader at the job's start. A share is an unbounded
+//! split. Its reader discovers the share's new files, reads them in sequence, and checkpoints the files seen
+//! and the positions in open files.
 //!
-//! Invariant: a file is known by its name below the table's folder, and each of its lines is read once, also those that are added later
-//! ([`tail`](super::tail)). What is no text of lines has to be whole when it gets that name.
+//! Invariant: a file is identified by its name relative to the table's directory, and each line is read once,
+//! including lines appended later ([`tail`](super::tail)). A file that is not line-oriented text must be
+//! complete when it gets its name.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -24,12 +25,12 @@ use super::source::{FileRange, FileSource, decode_split, encode_split};
 use super::tail::{Change, Tail};
 use crate::pace::Onward;
 
-/// So many files of a share take 160 MB of each checkpoint.
+/// Maximum number of files per share, which take 160 MB in each checkpoint.
 const MAX_FILES: usize = 10_000_000;
-/// So many files of a share, those that have changed last, can get more lines.
+/// Maximum number of tailed files per share. The most recently changed are kept.
 const MAX_TAILS: usize = 100_000;
 
-/// A share that is read.
+/// The reader state of a share.
 struct Watched {
     share: Share,
     known: HashSet<Name>,
@@ -39,7 +40,7 @@ struct Watched {
     tails: HashMap<Name, (Tail, Timestamp)>,
 }
 
-/// How long a file was when it was looked at last, and since when.
+/// A file's length at the last check, and since when it has had that length.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     length: Option<u64>,
@@ -81,7 +82,7 @@ impl WatchingReader {
             Ok(files) => files,
             // What is away for a while comes back.
             Err(error) => {
-                tracing::warn!("cannot look for new files: {error}");
+                tracing::warn!("cannot list new files: {error}");
                 return Ok(());
             }
         };
@@ -100,7 +101,8 @@ impl Watched {
             if self.known.insert(name) {
                 if self.known.len() > MAX_FILES {
                     return Err(OperatorError::fatal(format!(
-                        "there have been more than {MAX_FILES} files in {}: move those away that were read, and start a new job",
+                        "more than {MAX_FILES} files have been seen in {}: move the processed files \
+                         away, and start a new job",
                         self.share.root.display()
                     )));
                 }
@@ -143,14 +145,15 @@ impl Watched {
             Ok(Change::Grown(range) | Change::Rest(range)) => Some(range),
             Ok(Change::Replaced(range)) if has_rest => {
                 notice::warn(format_args!(
-                    "{} was replaced before its last line had an end: that line was not read, and the new file is read from its first line on",
+                    "{} was replaced while its last line was unterminated: that line was not read, \
+                     and the new file is read from its first line",
                     path.display()
                 ));
                 Some(range)
             }
             Ok(Change::Replaced(range)) => {
                 tracing::warn!(
-                    "{} was replaced since it was read, and is read from its first line on",
+                    "{} was replaced since it was read, and is read again from its first line",
                     path.display()
                 );
                 Some(range)
@@ -164,7 +167,7 @@ impl Watched {
             }
             // It may have gone just now.
             Err(error) => {
-                tracing::warn!("cannot look at {} again: {error}", path.display());
+                tracing::warn!("cannot check {} for changes: {error}", path.display());
                 None
             }
         }
@@ -189,7 +192,7 @@ impl SourceReader<RecordBatch> for WatchingReader {
         if let Some(several) = split.payload.strip_prefix(SEVERAL) {
             let several = postcard::from_bytes(several);
             let several =
-                several.map_err(|e| OperatorError::fatal(format!("split {} is damaged: {e}", split.id)))?;
+                several.map_err(|e| OperatorError::fatal(format!("split {} is corrupt: {e}", split.id)))?;
             self.several = Some((split.id, several));
             return Ok(());
         }

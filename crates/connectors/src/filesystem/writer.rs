@@ -1,6 +1,7 @@
-//! Rows into the hidden files of one directory, which roll by size and by age.
+//! Writes rows to the hidden in-progress files of one directory, which roll by size and by age.
 //!
-//! Invariant: the writer of a partition holds no file descriptor between calls, so any number of partitions can be open at once.
+//! Invariant: the writer of a partition holds no file descriptor between calls, so any number of partitions
+//! can be open at once.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -25,7 +26,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// A Parquet encoder allocates much before it has any rows, so a partition stages this many bytes of rows before it starts one.
 const STAGED_BYTES: usize = 2 << 20;
 
-/// An upload holds the part that it fills and the one that it sends.
+/// The memory of an upload: the part being filled, and the part being sent.
 const UPLOAD_BYTES: u64 = 16 << 20;
 
 /// What all writers of a subtask share.

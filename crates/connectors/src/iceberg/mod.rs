@@ -1,12 +1,12 @@
-//! `iceberg`: tables of Apache Iceberg, by the options of its runtime for Flink.
+//! The `iceberg` connector for Apache Iceberg tables. It takes the options of Iceberg's Flink runtime.
 //!
-//! - [`mod@format`]: the documents that a table consists of (pure)
-//! - [`storage`]: its files, on this machine or in S3; [`table`]: a table as it was when it was loaded
-//! - [`catalog`]: who knows a table's newest metadata: a REST server, or a directory
-//! - [`statements`]: such a catalog in SQL
-//! - [`read`], [`mod@write`]: the source, and the sink
+//! - [`mod@format`]: the metadata formats (pure)
+//! - [`storage`]: file access, local or in S3; [`table`]: a loaded table
+//! - [`catalog`]: REST and Hadoop catalogs, which track a table's current metadata
+//! - [`statements`]: exposes such a catalog to SQL
+//! - [`read`], [`mod@write`]: the source and the sink
 //!
-//! Invariant: nothing is read or written while a job is planned.
+//! Invariant: planning a job neither reads nor writes anything.
 
 mod catalog;
 mod format;
@@ -39,14 +39,15 @@ pub(crate) const CONNECTOR: Connector = Connector {
 };
 
 const OPTIONS: &[Declared] = &[
-    text("catalog-database", "that of the table in SQL", "the namespace in the catalog"),
-    text("catalog-table", "that of the table in SQL", "the table's name in the catalog"),
+    text("catalog-database", "the SQL table's database", "the namespace in the catalog"),
+    text("catalog-table", "the SQL table's name", "the table's name in the catalog"),
     text(
         "schema-id",
-        "the current one",
-        "the schema in which the names of the columns are looked up. A catalog sets it, so that a job goes on when columns are renamed",
+        "current schema",
+        "the schema in which column names are resolved. A catalog sets it, so that a job survives \
+         column renames",
     ),
-    text("*", "none", "any other is a property that the table gets when it is made"),
+    text("*", "none", "any other option becomes a table property when the table is created"),
     needless("catalog-name"),
     ignored("write-parallelism"),
 ];
@@ -56,7 +57,7 @@ fn uuid() -> OperatorResult<u128> {
     let mut bytes = [0; 16];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| OperatorError::recoverable("the system gives no random numbers"))?;
+        .map_err(|_| OperatorError::recoverable("the system's random number generator failed"))?;
     (bytes[6], bytes[8]) = (bytes[6] & 0x0f | 0x40, bytes[8] & 0x3f | 0x80);
     Ok(u128::from_be_bytes(bytes))
 }

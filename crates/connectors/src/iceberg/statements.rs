@@ -1,4 +1,5 @@
-//! The catalog of `'type' = 'iceberg'`: what statements see of an Iceberg catalog, and do to it.
+//! The SQL catalog of `'type' = 'iceberg'`: lists the tables of an Iceberg catalog and applies DDL statements
+//! to it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::write::check_format;
 use crate::api::catalog::{Change, ExternalCatalog, ExternalTable};
 use crate::api::connector::Given;
 
-/// How often a change of properties is tried while others commit.
+/// Maximum attempts to change table properties when concurrent commits conflict.
 const ATTEMPTS: usize = 20;
 
 struct IcebergCatalog {
@@ -63,8 +64,8 @@ impl IcebergCatalog {
         }
         if let Some(connector) = table.options.get("connector") {
             return Err(ConnectorError::invalid(format!(
-                "it keeps Iceberg's tables, which need no 'connector': make a table of '{connector}' with CREATE TEMPORARY TABLE, or in \
-                 `default_catalog`"
+                "the catalog stores only Iceberg tables, which need no 'connector': create a \
+                 '{connector}' table with CREATE TEMPORARY TABLE, or in `default_catalog`"
             )));
         }
         check_format(&table.options).map_err(ConnectorError::invalid)?;
@@ -91,7 +92,7 @@ impl IcebergCatalog {
         };
         if let Some(option) = set.keys().chain(reset).find(is_no_property) {
             return Err(ConnectorError::invalid(format!(
-                "'{option}' is no property that ALTER TABLE can change"
+                "ALTER TABLE cannot change the property '{option}'"
             )));
         }
         for _ in 0..ATTEMPTS {
@@ -100,7 +101,9 @@ impl IcebergCatalog {
                 return Ok(());
             }
         }
-        Err(ConnectorError::invalid(format!("`{database}.{name}` is being changed by others: try again")))
+        Err(ConnectorError::invalid(format!(
+            "cannot alter `{database}.{name}`: every attempt conflicted with a concurrent commit; retry"
+        )))
     }
 }
 
@@ -164,7 +167,7 @@ impl ExternalCatalog for IcebergCatalog {
                 if name.ends_with(snapshots::END) =>
             {
                 Err(ConnectorError::invalid(format!(
-                    "`{name}` shows the snapshots of a table, and cannot be changed"
+                    "`{name}` is a read-only metadata table, and cannot be changed"
                 )))
             }
             Change::CreateDatabase { comment, options } => {

@@ -1,6 +1,6 @@
-//! The files of a table, by their locations: on this machine, or in S3.
+//! Reads and writes an Iceberg table's files by location, on the local file system or in S3.
 //!
-//! Invariant: a file appears whole, and is durable when that is said.
+//! Invariant: a file appears atomically, and is durable when the write returns.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use streamkeeper_files::{logins, private};
 
 use crate::api::connector::Given;
 
-/// Of metadata or a manifest.
+/// Maximum size of a metadata file or manifest.
 pub(super) const MAX_DOCUMENT_BYTES: usize = 512 << 20;
 
-/// Iceberg's names for settings of S3, and Flink's.
+/// Maps Iceberg's S3 property names to Flink's.
 const S3_SETTINGS: [(&str, &str); 7] = [
     ("s3.endpoint", "endpoint"),
     ("s3.access-key-id", "access-key"),
@@ -27,7 +27,7 @@ const S3_SETTINGS: [(&str, &str); 7] = [
     ("client.region", "region"),
 ];
 
-/// How files are reached.
+/// File access for a table, with its S3 settings.
 #[derive(Clone, Default)]
 pub(super) struct Storage {
     /// What counts before the settings of the process.
@@ -51,7 +51,8 @@ impl Storage {
             return Ok(local.into());
         }
         Err(OperatorError::fatal(format!(
-            "{location} cannot be reached: tables are in files of this machine or in s3://; HDFS and other stores are not supported"
+            "cannot access {location}: only local files and s3:// are supported; HDFS and other \
+             stores are not supported"
         )))
     }
 
@@ -74,12 +75,12 @@ impl Storage {
     }
 
     pub(super) fn has(&self, location: &str) -> OperatorResult<bool> {
-        self.with("look for", location, |path| Ok(if_there(Parts::open(path))?.is_some()))
+        self.with("access", location, |path| Ok(if_there(Parts::open(path))?.is_some()))
     }
 
     /// Whether there is such a directory; in S3, anything below it.
     pub(super) fn has_directory(&self, location: &str) -> OperatorResult<bool> {
-        let about = self.with("look for", location, |path| if_there(disk::about(path)))?;
+        let about = self.with("access", location, |path| if_there(disk::about(path)))?;
         Ok(about.is_some_and(|about| about.kind == Kind::Directory))
     }
 
@@ -148,7 +149,7 @@ fn whole(path: &Path) -> io::Result<Vec<u8>> {
         Ok(length @ ..=MAX_DOCUMENT_BYTES) => parts.read(0, length),
         _ => Err(io::Error::new(
             ErrorKind::InvalidData,
-            format!("it has more than {MAX_DOCUMENT_BYTES} bytes"),
+            format!("the file is larger than {MAX_DOCUMENT_BYTES} bytes"),
         )),
     }
 }

@@ -1,4 +1,4 @@
-//! A table as it was when it was loaded, with the way to its files.
+//! A loaded Iceberg table: its metadata at load time, and access to its files.
 
 use std::fmt;
 
@@ -30,7 +30,9 @@ impl Table {
         if uuid.is_empty() || self.metadata.uuid == uuid {
             return Ok(());
         }
-        Err(self.wrong("it was dropped and made anew since the job began: start the job without its state"))
+        Err(self.wrong(
+            "the table was dropped and recreated since the job started: start the job without its state",
+        ))
     }
 
     /// The schema of this id, as long as the table has it; otherwise the current one.
@@ -42,7 +44,7 @@ impl Table {
     pub(super) fn declared<'s>(&self, schema: &'s Schema, field: &Field) -> OperatorResult<&'s Column> {
         let column = schema.named(&field.name).ok_or_else(|| {
             let names: Vec<&str> = schema.columns.iter().map(|column| column.name.as_str()).collect();
-            self.wrong(format!("there is no column `{}`; there are: {}", field.name, names.join(", ")))
+            self.wrong(format!("there is no column `{}`; the columns are: {}", field.name, names.join(", ")))
         })?;
         column.check(&field.data_type).map_err(|why| self.wrong(why))?;
         Ok(column)

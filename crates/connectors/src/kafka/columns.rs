@@ -1,4 +1,4 @@
-//! Which columns of a table are in a record's key, and which in its value.
+//! Maps a table's columns to the key and the value of a Kafka record.
 
 use streamkeeper_formats::declared::{Declared, choice, text};
 use streamkeeper_formats::format::Format;
@@ -9,18 +9,22 @@ use streamkeeper_types::schema::Field;
 use crate::api::table::TableDescriptor;
 
 pub(super) const OPTIONS: &[Declared] = &[
-    text("value.format", "required", "the format of the value, of which `format` is another name in `kafka`"),
+    text("value.format", "required", "the format of the value; the `kafka` connector also accepts `format`"),
     text("key.format", "no key", "the format of the key"),
+    text("key.fields", "none", "the key's columns, separated by `;`; `upsert-kafka` uses the PRIMARY KEY"),
     text(
-        "key.fields",
+        "key.fields-prefix",
         "none",
-        "the key's columns, with `;` between them; of `upsert-kafka` it is the PRIMARY KEY",
+        "prefix of the key columns' names in the table, which the key format does not see",
     ),
-    text("key.fields-prefix", "none", "in front of the names of key columns in the table alone"),
-    choice("value.fields-include", &["ALL", "EXCEPT_KEY"], "the value has no key columns"),
+    choice(
+        "value.fields-include",
+        &["ALL", "EXCEPT_KEY"],
+        "`EXCEPT_KEY` omits the key columns from the value",
+    ),
 ];
 
-/// Columns that one format writes and reads.
+/// The format and columns of a record's key or value.
 #[derive(Debug, Clone)]
 pub(super) struct Part {
     pub(super) format: Format,
@@ -56,7 +60,8 @@ impl Columns {
         let value = Format::from_options(&options.within("value."))?;
         if [&key, &value].iter().any(|format| matches!(format, Format::Changes(_))) {
             return Err(ConnectorError::invalid(format!(
-                "table `{}`: 'upsert-kafka' tells changes by keys, so that its formats cannot be change logs",
+                "table `{}`: 'upsert-kafka' derives changes from keys, so it does not support \
+                 changelog formats",
                 table.name
             )));
         }
@@ -79,7 +84,7 @@ impl Columns {
         let value_format = match (given("format"), given("value.format")) {
             (true, true) => {
                 return Err(ConnectorError::invalid(format!(
-                    "table `{}`: 'format' and 'value.format' are the same option; give one of them",
+                    "table `{}`: 'format' and 'value.format' are the same option; set only one of them",
                     table.name
                 )));
             }
@@ -126,7 +131,7 @@ impl Columns {
                     options.invalid(
                         "key.fields-prefix",
                         prefix,
-                        &format!("how the key column `{name}` begins"),
+                        &format!("a prefix of the key column `{name}`"),
                     )
                 })?;
                 Ok(Field::new(plain, data_type.clone()))

@@ -1,4 +1,5 @@
-//! Ending the transactions that a checkpoint holds, once, and those that none holds.
+//! Commits the Kafka transactions of a checkpoint exactly once, and aborts those that belong to no
+//! checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,7 @@ use streamkeeper_kafka::settings::Settings;
 
 use super::{failure, ids};
 
-/// A transaction that is to be committed.
+/// A transaction that is waiting to be committed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Written {
     pub(super) checkpoint: CheckpointId,
@@ -25,10 +26,12 @@ pub(super) struct Written {
     pub(super) rows: u64,
 }
 
-/// Transactional ids whose transactions were committed, so that a broker need not know a new one for each checkpoint.
+/// A pool of transactional ids whose transactions have been committed, so that the broker need not track a
+/// new id for each checkpoint.
 ///
-/// Invariant: an id is used again only when a checkpoint is complete that does not hold its last transaction. A restore commits again what its
-/// checkpoint holds, and the broker must still know that as committed.
+/// Invariant: an id is reused only after a checkpoint that does not contain its last transaction has
+/// completed. A restore repeats the commits of its checkpoint, and the broker must still know them as
+/// committed.
 #[derive(Default)]
 pub(super) struct SpareIds {
     spare: Mutex<Spare>,
@@ -98,7 +101,7 @@ impl KafkaCommitter {
 fn decode(committables: &[Committable]) -> OperatorResult<Vec<Written>> {
     let decode = |bytes: &Committable| {
         postcard::from_bytes(bytes)
-            .map_err(|e| OperatorError::fatal(format!("a transaction in the checkpoint is damaged: {e}")))
+            .map_err(|e| OperatorError::fatal(format!("a transaction in the checkpoint is corrupt: {e}")))
     };
     committables.iter().map(decode).collect()
 }
@@ -112,8 +115,9 @@ impl KafkaCommitter {
                 // A commit that is repeated succeeds until the id is used again, after a later checkpoint. So this one was aborted, or an older
                 // checkpoint than the last is restored.
                 Err(error) if error.code().is_some_and(|code| code.is_fenced()) => {
-                    let why = "it was not committed within 'transaction.timeout.ms' (the job or the broker was away for longer), unless the job \
-                               goes on from an older savepoint, after which they were committed";
+                    let why = "it was not committed within 'transaction.timeout.ms' (the job or the broker was \
+                     down for longer), unless the job was restored from an older savepoint, after \
+                     which the rows were committed";
                     notice::lost(
                         rows,
                         format_args!(
@@ -181,7 +185,8 @@ impl KafkaCommitter {
             Err(error) => {
                 // Brokers before 3.0 cannot tell.
                 notice::warn(format_args!(
-                    "cannot look for transactions that were left open ({error}): readers of committed records may wait until they time out"
+                    "cannot list lingering transactions ({error}): read_committed consumers may \
+                     block until they time out"
                 ));
                 return Ok(());
             }
@@ -214,12 +219,12 @@ pub(super) fn abort_left(settings: &Settings, prefix: &str, spare: &SpareIds) {
             let left = left_by_the_dead(&prefix, &open);
             left.into_iter().try_for_each(|id| {
                 client.producer_id(Some(id))?;
-                tracing::info!("aborted transaction '{id}', which a process had open that was killed");
+                tracing::info!("aborted transaction '{id}', which a killed process had left open");
                 Ok(())
             })
         });
         if let Err(error) = aborted {
-            tracing::info!("cannot look for transactions that killed processes have left open: {error}");
+            tracing::info!("cannot abort the transactions that killed processes left open: {error}");
         }
     };
     if let Err(error) = std::thread::Builder::new().name("kafka-left".into()).spawn(look) {

@@ -1,7 +1,8 @@
-//! Records that cannot be read, in a topic of their own.
+//! Writes records that cannot be deserialized to a dead letter topic.
 //!
-//! They are there as they were, with the headers that Kafka Connect gives them. Invariant: the brokers have them before the position behind
-//! them can be in a checkpoint. So none is lost, and some are there twice after a restart.
+//! Records are forwarded unchanged, with the headers that Kafka Connect adds. Invariant: the brokers
+//! acknowledge them before a later offset can be checkpointed. So delivery is at-least-once: none is lost,
+//! and some may be duplicated after a restart.
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
 use streamkeeper_kafka::client::Client;
@@ -10,7 +11,7 @@ use streamkeeper_kafka::records::Record;
 use streamkeeper_kafka::settings::Settings;
 use streamkeeper_kafka::{Error, Remedy, TopicPartition};
 
-/// Where they go.
+/// The dead letter topic and its connection settings.
 #[derive(Clone)]
 pub(super) struct DeadLetterTopic {
     pub(super) settings: Settings,
@@ -20,7 +21,7 @@ pub(super) struct DeadLetterTopic {
 impl DeadLetterTopic {
     fn failure(&self, error: &Error) -> OperatorError {
         let text =
-            format!("a record that cannot be read cannot be written to topic '{}': {error}", self.topic);
+            format!("cannot write a malformed record to the dead letter topic '{}': {error}", self.topic);
         match error.remedy() {
             Remedy::Retry | Remedy::Restart => OperatorError::recoverable(text),
             Remedy::Correct => OperatorError::fatal(text),
@@ -28,7 +29,7 @@ impl DeadLetterTopic {
     }
 }
 
-/// Which part of a record cannot be read.
+/// The part of a record that failed to deserialize.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     Key,

@@ -1,6 +1,7 @@
-//! Transactional ids: how they are made, and what they tell of their writers.
+//! Generates and parses transactional ids.
 //!
-//! Such an id is `PREFIX-LINEAGE-UID-aATTEMPT-SUBTASK-PROCESS-TIME-COUNT-NUMBER`. All but the number is its writer's alone.
+//! An id has the form `PREFIX-LINEAGE-UID-aATTEMPT-SUBTASK-PROCESS-TIME-COUNT-NUMBER`. The part before the
+//! number is unique to its writer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

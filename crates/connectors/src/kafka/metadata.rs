@@ -1,4 +1,4 @@
-//! What is known of a record beside its key and its value.
+//! Metadata columns of Kafka records: topic, partition, offset, timestamp, headers and others.
 
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use streamkeeper_types::schema::{DataType, TypeKind};
 use crate::api::connector::MetadataKeys;
 
 pub(super) const CONNECTOR_KEYS: MetadataKeys = MetadataKeys {
-    keys: "'topic', 'partition', 'headers', 'leader-epoch', 'offset', 'timestamp' and 'timestamp-type', and those of its format, with 'value.' \
-           before them",
+    keys: "'topic', 'partition', 'headers', 'leader-epoch', 'offset', 'timestamp' and 'timestamp-type', \
+     and the format's keys with the prefix 'value.'",
     type_of: metadata_type,
     written: &["headers", "timestamp"],
 };
 
-/// Stands before the keys of what a format knows.
+/// The prefix of metadata keys that the value format provides.
 pub(super) const OF_FORMAT: &str = "value.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +71,7 @@ fn metadata_type(key: &str) -> Option<DataType> {
     Metadata::of(key).map(Metadata::data_type).or_else(of_format)
 }
 
-/// What is known of the rows collected, which are all of one partition.
+/// Builds the metadata columns of the buffered rows, which all come from one partition.
 pub(super) struct Known {
     wanted: Vec<Metadata>,
     topic: String,
@@ -151,8 +151,8 @@ impl Known {
                 }
                 Metadata::Headers => {
                     let headers = self.headers.as_mut().map(|headers| headers.finish());
-                    let headers =
-                        headers.ok_or_else(|| OperatorError::fatal("headers were not asked for"))?;
+                    let headers = headers
+                        .ok_or_else(|| OperatorError::fatal("the headers column was not requested"))?;
                     cast(&headers, &metadata.data_type().to_arrow())?
                 }
             })

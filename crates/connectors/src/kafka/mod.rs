@@ -1,13 +1,13 @@
-//! `kafka` and `upsert-kafka`: topics as tables.
+//! The `kafka` and `upsert-kafka` connectors.
 //!
-//! - `options`: how a table names all this; `columns`: which columns are in a record's key, which in its value
-//! - `splits`: the partitions of topics, and who reads which
-//! - `reader`: reads them; `rows`: from records to batches; `metadata`: what is known of a record beside; `dead_letters`: those that cannot
-//!   be read
-//! - `sink`: rows as records; `commit`: the transactions that make them seen, once; `ids`: what those are called
-//! - `typed`: records of the typed API instead of rows
+//! - `options`: table options; `columns`: maps columns to a record's key and value
+//! - `splits`: topic partitions and their assignment to readers
+//! - `reader`: the source reader; `rows`: decodes records into batches; `metadata`: metadata columns;
+//!   `dead_letters`: the dead letter topic
+//! - `sink`: encodes rows as records; `commit`: exactly-once transactions; `ids`: transactional ids
+//! - `typed`: the source and sink of the typed API
 //!
-//! The protocol is in the crate `streamkeeper-kafka`.
+//! The protocol is implemented in the crate `streamkeeper-kafka`.
 
 mod columns;
 mod commit;

@@ -1,4 +1,4 @@
-//! `'connector' = 'kafka'`: a table's options, and what they make.
+//! Parses the options of `'connector' = 'kafka'` and creates the source or sink.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,19 +46,24 @@ pub(crate) const UPSERT_CONNECTOR: Connector = Connector {
 
 const DEAD_LETTERS: &str = "scan.dead-letter.topic";
 
-/// Those of both connectors.
+/// Options of both connectors.
 const OPTIONS: &[Declared] = &[
-    text("properties.bootstrap.servers", "required", "`HOST:PORT`, several with `,`"),
+    text("properties.bootstrap.servers", "required", "comma-separated list of `HOST:PORT`"),
     text(
         "topic",
         "required",
-        "several with `;`. A sink has one, which must exist unless the brokers create topics",
+        "topics separated by `;`. A sink takes one topic, which must exist unless the brokers \
+         auto-create topics",
     ),
-    text("topic-pattern", "none", "instead of `topic`, for a source: a regular expression for whole names"),
+    text(
+        "topic-pattern",
+        "none",
+        "for a source, instead of `topic`: a regular expression that matches whole topic names",
+    ),
     choice(
         "scan.bounded.mode",
         &["unbounded", "latest-offset", "group-offsets", "timestamp", "specific-offsets"],
-        "where to end",
+        "the offsets at which the source stops",
     ),
     text("scan.bounded.timestamp-millis", "none", "for `timestamp`"),
     text(
@@ -69,44 +74,47 @@ const OPTIONS: &[Declared] = &[
     text(
         "scan.topic-partition-discovery.interval",
         "5 min",
-        "how often to look for new partitions, which are read from their first record on; 0: never",
+        "how often to discover new partitions, which are read from their first record; 0 disables \
+         discovery",
     ),
     text(
         DEAD_LETTERS,
         "none",
-        "a topic for [records that cannot be read](#records-that-cannot-be-read); otherwise the job fails at the first",
+        "dead letter topic for [records that cannot be read](#records-that-cannot-be-read); without \
+         it the first such record fails the job",
     ),
     choice(
         "sink.delivery-guarantee",
         &["at-least-once", "exactly-once", "none"],
         "`exactly-once` writes in transactions",
     ),
-    text("sink.transactional-id-prefix", "none", "required for `exactly-once`; no other sink may have it"),
-    text("sink.semantic", "none", "an older name of `sink.delivery-guarantee`"),
+    text("sink.transactional-id-prefix", "none", "required for `exactly-once`; must be unique to this sink"),
+    text("sink.semantic", "none", "legacy name of `sink.delivery-guarantee`"),
     choice(
         "sink.partitioner",
         &["default", "fixed", "round-robin"],
-        "`default` goes by the key, as Kafka's own clients do, or in turn; `fixed`: one partition for each subtask",
+        "`default` hashes the key, as Kafka's own clients do, or is round-robin without a key; \
+         `fixed`: one partition per subtask",
     ),
-    text("properties.*", "", "Kafka's own settings. A warning names those that change nothing here"),
+    text("properties.*", "", "Kafka client properties. A warning lists those that have no effect"),
     ignored("scan.parallelism"),
     ignored("sink.parallelism"),
     needless("sink.transaction-naming-strategy"),
 ];
 
-/// Those of `kafka` alone.
+/// Options of `kafka` only.
 const PLAIN_OPTIONS: &[Declared] = &[
     text("format", "required", "any format"),
     choice(
         "scan.startup.mode",
         &["group-offsets", "earliest-offset", "latest-offset", "timestamp", "specific-offsets"],
-        "where to begin",
+        "the offsets at which the source starts",
     ),
     text("scan.startup.timestamp-millis", "none", "for `timestamp`"),
     text("scan.startup.specific-offsets", "none", "for `specific-offsets`"),
 ];
 
-/// Those of `upsert-kafka` alone.
+/// Options of `upsert-kafka` only.
 const UPSERT_OPTIONS: &[Declared] =
     &[ignored("sink.buffer-flush.interval"), ignored("sink.buffer-flush.max-rows")];
 
@@ -271,7 +279,7 @@ fn table_sink(
 /// Says that an option changes nothing beside another one, if it was given.
 fn warn_beside(options: &Options<'_>, name: &str, other: &str) {
     if options.get(name).is_some() {
-        options.warn(format_args!("'{name}' changes nothing {other}"));
+        options.warn(format_args!("'{name}' has no effect {other}"));
     }
 }
 
@@ -320,10 +328,12 @@ fn sink(
         }
     };
     if transactions.is_none() {
-        let other = "without exactly-once, and rows can be there twice after a restart: set 'sink.delivery-guarantee' = 'exactly-once', or leave it out";
+        let other = "without exactly-once, so rows can be duplicated after a restart: set \
+         'sink.delivery-guarantee' = 'exactly-once', or remove the option";
         warn_beside(options, "sink.transactional-id-prefix", other);
     } else {
-        let other = "with 'sink.delivery-guarantee' = 'exactly-once', which needs all replicas and idempotence: leave it out";
+        let other = "with 'sink.delivery-guarantee' = 'exactly-once', which requires acks from all replicas and \
+         idempotence: remove the option";
         if settings.acks != -1 {
             warn_beside(options, "properties.acks", other);
         }
@@ -384,11 +394,8 @@ mod tests {
         assert!(told(&[]).contains("set 'sink.delivery-guarantee' = 'exactly-once'"));
         assert_eq!(told(&[exactly_once, ("properties.acks", "all")]), "");
         let acks = told(&[exactly_once, ("properties.acks", "1")]);
-        assert!(acks.contains("'properties.acks' changes nothing with"), "{acks}");
+        assert!(acks.contains("'properties.acks' has no effect with"), "{acks}");
         let idempotence = told(&[exactly_once, ("properties.enable.idempotence", "false")]);
-        assert!(
-            idempotence.contains("'properties.enable.idempotence' changes nothing with"),
-            "{idempotence}"
-        );
+        assert!(idempotence.contains("'properties.enable.idempotence' has no effect with"), "{idempotence}");
     }
 }

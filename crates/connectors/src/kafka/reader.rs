@@ -1,6 +1,6 @@
-//! Reads the partitions of a subtask.
+//! The Kafka source and its reader, which consumes the partitions assigned to a subtask.
 //!
-//! Invariant: the position of a partition is that of the first record that `poll` has not returned.
+//! Invariant: a partition's position is the offset of the first record that `poll` has not returned.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use super::failure;
 use super::rows::{Rows, Wanted};
 use super::splits::{Enumerator, Payload, Point, Position, Topics, owner, place_of};
 
-/// Topics as a table.
+/// A source that reads topics as a table.
 #[derive(Clone)]
 pub(super) struct KafkaSource {
     pub(super) settings: Settings,
@@ -47,7 +47,7 @@ impl Source<RecordBatch> for KafkaSource {
         let partitions = match restored {
             // New partitions are found by the readers.
             Some(stored) => postcard::from_bytes(stored).map_err(|e| {
-                OperatorError::fatal(format!("the Kafka source's checkpoint is damaged: {e}"))
+                OperatorError::fatal(format!("the Kafka source's checkpoint is corrupt: {e}"))
             })?,
             None => self.first_splits()?,
         };
@@ -83,9 +83,7 @@ impl KafkaSource {
         let mut client = Client::new(self.settings.clone()).on_wait(move |reason| notices.warn(reason));
         let mut partitions = self.topics.partitions(&mut client).map_err(failure)?;
         if let (true, Topics::Pattern(pattern)) = (partitions.is_empty(), &self.topics) {
-            return Err(OperatorError::recoverable(format!(
-                "there is no topic whose whole name matches {pattern}"
-            )));
+            return Err(OperatorError::recoverable(format!("no topic name fully matches {pattern}")));
         }
         if self.stop.is_some() && partitions.iter().any(|partition| partition.leader.is_none()) {
             // What has an end is read whole: those without a leader are waited for.
@@ -141,7 +139,7 @@ struct Reader {
     checkpoints: BTreeMap<CheckpointId, Vec<(TopicPartition, Offset)>>,
 }
 
-/// A partition that is being read.
+/// The read position in an assigned partition.
 struct Reading {
     id: String,
     topic_id: Option<TopicId>,
@@ -150,7 +148,7 @@ struct Reading {
     stop: Option<i64>,
 }
 
-/// Records of which some were not returned.
+/// Fetched records that have not all been returned yet.
 struct Current {
     fetched: Fetched,
     /// Where the next batch begins.
@@ -174,7 +172,7 @@ impl Reader {
                 .map_err(|e| OperatorError::io("cannot start a thread", &e))?;
             self.consumer = Some(consumer);
         }
-        self.consumer.as_ref().ok_or_else(|| OperatorError::fatal("there is no consumer"))
+        self.consumer.as_ref().ok_or_else(|| OperatorError::fatal("the Kafka consumer has not been started"))
     }
 
     /// Takes over records, and the partitions that are new.
@@ -198,7 +196,7 @@ impl Reader {
                         || self.share.iter().flat_map(|share| &share.1).any(|waiting| waiting.id == split.id);
                     let is_own = owner(&place, self.readers) == self.context.subtask;
                     if is_own && !is_waiting && !self.partitions.contains_key(&place) {
-                        tracing::info!("{place} is new, and is read from its first record on");
+                        tracing::info!("discovered {place}; reading it from its first record");
                         self.found.push_back(split);
                     }
                 }
@@ -221,7 +219,8 @@ impl Reader {
                     partition.next = to;
                 }
                 let told = format!(
-                    "{place}: offset {from} was not there any more, or not yet: it was read on at {to}, as 'auto.offset.reset' says"
+                    "{place}: offset {from} is out of range; reset to {to} according to \
+                     'auto.offset.reset'"
                 );
                 match u64::try_from(to - from) {
                     Ok(lost) => notice::lost(lost, told),
@@ -230,7 +229,8 @@ impl Reader {
             }
             Event::Gone(place) => {
                 notice::warn(format!(
-                    "{place} was deleted, and is read no more: if there is one of this number again, start the job anew"
+                    "{place} was deleted, and is no longer read: if a partition with this number is \
+                     created again, restart the job from scratch"
                 ));
                 if let Some(partition) = self.partitions.remove(&place) {
                     self.ended.push_back(partition.id);
@@ -253,14 +253,16 @@ impl Reader {
         let topic = &place.topic;
         if partition.stop.is_some() {
             return Err(OperatorError::fatal(format!(
-                "topic '{topic}' was deleted and made anew while {place} was read up to an offset of the old one: start the job anew"
+                "topic '{topic}' was deleted and recreated during a bounded read of {place}, whose \
+                 end offset belongs to the old topic: restart the job from scratch"
             )));
         }
         let lost = end.and_then(|end| u64::try_from(end - partition.next.max(0)).ok()).unwrap_or(0);
         if lost > 0 && self.source.settings.reset.is_none() {
             return Err(OperatorError::fatal(format!(
-                "topic '{topic}' was deleted and made anew before {lost} records of {place} were read. Set 'properties.auto.offset.reset' = \
-                 'earliest' to go on with the first record of the new topic"
+                "topic '{topic}' was deleted and recreated before {lost} records of {place} were \
+                 read. Set 'properties.auto.offset.reset' = 'earliest' to continue with the first \
+                 record of the new topic"
             )));
         }
         if lost > 0 {
@@ -269,7 +271,7 @@ impl Reader {
         if self.anew != Some(topic_id) {
             self.anew = Some(topic_id);
             notice::warn(format!(
-                "topic '{topic}' was deleted and made anew: it is read from its first record on"
+                "topic '{topic}' was deleted and recreated: reading it from its first record"
             ));
         }
         (partition.topic_id, partition.next) = (Some(topic_id), EARLIEST);

@@ -1,4 +1,4 @@
-//! From records to batches of a table's columns.
+//! Decodes Kafka records into batches with the table's columns.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use super::dead_letters::{DeadLetterTopic, DeadLetters, Stage};
 use super::metadata::{Known, Metadata, OF_FORMAT};
 use crate::api::table::{ScanRequest, TableDescriptor};
 
-/// Where a column of the output comes from: the column of that number among those that are read there.
+/// The origin of an output column: an index into the key, value or metadata columns that are read.
 #[derive(Debug, Clone, Copy)]
 enum Cell {
     Key(usize),
@@ -28,7 +28,7 @@ enum Cell {
     Metadata(usize),
 }
 
-/// What is read of each record.
+/// The key, value and metadata columns to read from each record.
 #[derive(Clone)]
 pub(super) struct Wanted {
     columns: Columns,
@@ -67,7 +67,7 @@ impl Wanted {
                 }
                 let known = Metadata::of(&column.key).ok_or_else(|| {
                     ConnectorError::invalid(format!(
-                        "there is no metadata '{}' (table `{}`)",
+                        "unknown metadata key '{}' (table `{}`)",
                         column.key, table.name
                     ))
                 })?;
@@ -105,7 +105,7 @@ impl Wanted {
     }
 }
 
-/// Collects rows of one partition at a time.
+/// Builds record batches from the records of one partition at a time.
 pub(super) struct Rows {
     wanted: Wanted,
     /// `None`: nothing of the key is wanted.
@@ -221,7 +221,9 @@ impl Rows {
                     key.push(bytes).and_then(|found| {
                         if found > 1 {
                             key.take_back(before);
-                            return Err(Unreadable::Malformed(format!("there are {found} rows")));
+                            return Err(Unreadable::Malformed(format!(
+                                "expected one row, but found {found} rows"
+                            )));
                         }
                         Ok(found)
                     })

@@ -1,7 +1,8 @@
-//! Rows as records.
+//! The Kafka sink, which encodes rows as records.
 //!
-//! With exactly-once, what is written between two checkpoints is one transaction, under an id that no other has at that time. Its records are
-//! seen when `commit` has ended it, whoever does that.
+//! With exactly-once delivery, the records between two checkpoints form one transaction, under an id that no
+//! other open transaction uses. They become visible when `commit` commits the transaction, possibly in
+//! another process.
 
 use std::sync::Arc;
 
@@ -22,9 +23,9 @@ use super::columns::{Columns, Part};
 use super::commit::{KafkaCommitter, SpareIds, Written, abort_left};
 use super::{failure, ids};
 
-/// What waits to be sent before it is sent without delay.
+/// Buffered records are sent immediately when they reach this size.
 const SEND_BYTES: usize = 512 << 10;
-/// How often to look whether brokers have taken what was sent.
+/// How often to poll for the brokers' acknowledgements.
 const CHECK_MS: i64 = 1_000;
 
 /// Which partition a record goes to.
@@ -94,7 +95,7 @@ impl Sink<RecordBatch> for KafkaSink {
     }
 }
 
-/// The rows of a batch in one format, one after the other.
+/// The rows of a batch, serialized back to back in one format.
 struct Encoded {
     columns: Vec<usize>,
     /// `None`: the one column is the document.
@@ -185,8 +186,10 @@ impl Writer {
             return Ok(());
         }
         Err(OperatorError::recoverable(format!(
-            "a transaction with rows for topic '{}' is open for {age} ms, which is longer than 'properties.transaction.timeout.ms' ({limit}), so \
-             that Kafka drops it: they are written again from the last checkpoint on. If checkpoints are that rare or slow, raise it",
+            "a transaction on topic '{}' has been open for {age} ms, longer than \
+             'properties.transaction.timeout.ms' ({limit}), so Kafka aborts it: its rows are written \
+             again from the last checkpoint. Raise the timeout if checkpoints are this infrequent or \
+             slow",
             self.sink.topic
         )))
     }
@@ -203,7 +206,8 @@ impl Drop for Writer {
     fn drop(&mut self) {
         if let Err(error) = self.producer.abort() {
             notice::warn(format_args!(
-                "cannot abort the transaction of topic '{}' ({error}): who reads committed records waits until it times out, or the job goes on",
+                "cannot abort the transaction on topic '{}' ({error}): read_committed consumers \
+                 block until it times out or the job resumes",
                 self.sink.topic
             ));
         }
@@ -306,7 +310,9 @@ impl SinkWriter<RecordBatch> for Writer {
         // From now on brokers know two transactions of this writer, by which `abort_left` sees that a checkpoint may hold the last one.
         self.producer.identify().map_err(failure)?;
         let bytes = postcard::to_allocvec(&written);
-        Ok(vec![bytes.map_err(|e| OperatorError::fatal(format!("cannot store a transaction's id: {e}")))?])
+        Ok(vec![
+            bytes.map_err(|e| OperatorError::fatal(format!("cannot serialize a transactional id: {e}")))?,
+        ])
     }
 
     fn next_processing_time(&self) -> Option<Timestamp> {

@@ -1,9 +1,11 @@
-//! The partitions of topics, and who reads which.
+//! Kafka splits, and the assignment of partitions to readers.
 //!
-//! Each reader gets one split, its share: a list of partitions, which it takes apart into splits of their own, so that each has its own
-//! watermark. Partitions that appear later belong to the reader whose number [`owner`] gives, which finds them itself.
+//! Each reader receives one split, its share: a list of partitions. It expands the share into one split per
+//! partition, so that each has its own watermark. A partition that appears later belongs to the reader given
+//! by [`owner`], which discovers it itself.
 //!
-//! Invariant: of the readers that begin with partitions, each partition has exactly one; the others end at once.
+//! Invariant: each partition has exactly one reader among those that start with partitions; the other readers
+//! finish immediately.
 
 use std::collections::VecDeque;
 
@@ -18,14 +20,14 @@ use streamkeeper_kafka::{Error, TopicId, TopicPartition};
 
 use streamkeeper_dataflow::notice;
 
-/// Which topics.
+/// The topics to read: a list of names, or a pattern.
 #[derive(Debug, Clone)]
 pub(super) enum Topics {
     Names(Vec<String>),
     Pattern(Regex),
 }
 
-/// Where to begin, or to end.
+/// The offsets at which reading starts or stops.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Point {
     Earliest,
@@ -37,7 +39,7 @@ pub(super) enum Point {
     Offsets(Vec<(i32, i64)>),
 }
 
-/// What a split says.
+/// The serialized content of a split.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Payload {
     Share {
@@ -55,7 +57,7 @@ pub(super) enum Payload {
     Position(Position),
 }
 
-/// How far a partition was read.
+/// The read position in a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) topic: String,
@@ -94,9 +96,8 @@ impl Payload {
     }
 
     pub(super) fn of(split: &Split) -> OperatorResult<Self> {
-        let payload = postcard::from_bytes(&split.payload).map_err(|e| {
-            OperatorError::fatal(format!("split {} is not one of a Kafka source: {e}", split.id))
-        })?;
+        let payload = postcard::from_bytes(&split.payload)
+            .map_err(|e| OperatorError::fatal(format!("split {} is not a Kafka split: {e}", split.id)))?;
         Ok(match payload {
             Self::Partition { topic, partition, next, stop } => {
                 Self::Position(Position { topic, partition, topic_id: None, next, end: None, stop })
@@ -197,7 +198,8 @@ fn of_group(
     }
     if let (Some(first), Some(group)) = (anew.first(), group) {
         notice::warn(format!(
-            "topic '{}' was deleted and made anew since group '{group}' has committed its offsets: it is read from its first record on",
+            "topic '{}' was deleted and recreated since group '{group}' committed its offsets: \
+             reading it from its first record",
             first.place.topic
         ));
         found.extend(offsets(client, &anew, At::Earliest)?);
@@ -208,12 +210,13 @@ fn of_group(
         (Some(_), Some(Reset::Latest)) => At::Latest,
         (Some(partition), None) => {
             let group = group.map_or_else(
-                || "there is no 'properties.group.id'".to_owned(),
+                || "'properties.group.id' is not set".to_owned(),
                 |group| format!("group '{group}' has committed no offset"),
             );
             return Err(Error::Settings(format!(
-                "{}: {group}, so that it is not known where to begin. Set 'scan.startup.mode' = 'earliest-offset' (or 'latest-offset'), or \
-                 'properties.auto.offset.reset' = 'earliest'",
+                "{}: {group}, so the start offset is undefined. Set 'scan.startup.mode' = \
+                 'earliest-offset' (or 'latest-offset'), or 'properties.auto.offset.reset' = \
+                 'earliest'",
                 partition.place
             )));
         }
@@ -227,7 +230,7 @@ fn is_other(known: Option<TopicId>, now: Option<TopicId>) -> bool {
     known.is_some() && now.is_some() && known != now
 }
 
-/// Hands out shares.
+/// Assigns each reader its share of the partitions.
 pub(super) struct Enumerator {
     /// Of partitions, by reader.
     shares: Vec<VecDeque<Split>>,

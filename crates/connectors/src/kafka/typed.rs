@@ -1,4 +1,5 @@
-//! Topics in the typed API: the tables of the `kafka` connector, their rows as records.
+//! The Kafka source and sink of the typed API. They wrap the `kafka` table connector and convert its rows to
+//! and from records.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,7 +21,7 @@ use streamkeeper_types::schema::MetadataColumn;
 use super::CONNECTOR;
 use crate::api::table::{ScanRequest, SinkRequest, TableDescriptor};
 
-/// Options by their names in SQL.
+/// Connector options, by their SQL names.
 type Options = BTreeMap<String, String>;
 
 fn options(servers: String, topic: String) -> Options {
@@ -38,8 +39,8 @@ fn table<T: Record>(options: &Options) -> TableDescriptor {
     TableDescriptor { name, columns, options: options.clone(), ..TableDescriptor::default() }
 }
 
-/// Reads records of topics, JSON unless another format is asked for. Each has the time that Kafka knows as its event time, or that of its
-/// `#[record(rowtime)]`.
+/// Reads records from Kafka topics, as JSON by default. A record's event time is its Kafka timestamp, or its
+/// `#[record(rowtime)]` field.
 #[derive(Debug, Clone)]
 pub struct KafkaSource<T> {
     options: Options,
@@ -158,7 +159,8 @@ impl<T: Record> SourceReader<Records<T>> for Reader<T> {
     }
 }
 
-/// Writes records to a topic, JSON unless another format is asked for: at least once, or [exactly once](Self::exactly_once).
+/// Writes records to a Kafka topic, as JSON by default. Delivery is at least once, or [exactly
+/// once](Self::exactly_once).
 #[derive(Debug, Clone)]
 pub struct KafkaSink<T> {
     options: Options,
@@ -166,7 +168,7 @@ pub struct KafkaSink<T> {
     record: PhantomData<fn() -> T>,
 }
 
-/// The table's sink, once somebody has asked for it: its writers and its committer know of each other.
+/// The table sink, created on first use, so that its writers and its committer share state.
 #[derive(Clone, Default)]
 struct Made(Arc<OnceLock<Arc<dyn Sink<RecordBatch>>>>);
 

@@ -1,6 +1,6 @@
-//! One text on its way to a model: requests, until one is answered or it is given up.
+//! Sends one input to a model, and retries until it succeeds or the retries are exhausted.
 //!
-//! Invariant: each text has one reply, within the timeout, unless who has asked does not wait for it any more.
+//! Invariant: each input gets exactly one reply within the timeout, unless the caller has cancelled it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,13 +18,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Model;
 
 const MAX_ANSWER: usize = 16 << 20;
-/// Before the first retry; twice as long before each further one, up to the longest.
+/// The delay before the first retry. It doubles with each retry, up to a maximum.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
-/// Where a server does not count.
+/// Used to estimate token usage if the server does not report it.
 const BYTES_PER_TOKEN: usize = 4;
 
-/// What has come of a text.
+/// The outcome of a model request, and the tokens that it used.
 #[derive(Debug)]
 pub struct Reply {
     /// What the model has made of it.
@@ -52,7 +52,7 @@ impl Prediction {
     }
 }
 
-/// Why there is no result.
+/// The error of a failed model request.
 #[derive(Debug, Default)]
 pub struct Failure {
     /// For people.
@@ -64,7 +64,7 @@ pub struct Failure {
     pub(super) headers: BTreeMap<String, Vec<String>>,
 }
 
-/// Asks a model. Clones share their connections.
+/// Sends requests to a model. Clones share their connections.
 #[derive(Clone)]
 pub struct Asker {
     model: Arc<Model>,
@@ -72,7 +72,7 @@ pub struct Asker {
     timeout: Duration,
 }
 
-/// A text that is on its way; it is given up when this is dropped.
+/// An in-flight model request. Dropping it cancels the request.
 pub struct Asked(JoinHandle<()>);
 
 impl Drop for Asked {
@@ -104,7 +104,7 @@ impl Asker {
         let (mut pause, mut tokens, mut retries) = (FIRST_PAUSE, 0, 0);
         loop {
             let reply = timeout_at(end, self.once(&body)).await.unwrap_or_else(|_| {
-                let reason = format!("no answer within {} s", self.timeout.as_secs_f32());
+                let reason = format!("no response within {} s", self.timeout.as_secs_f32());
                 Reply::failed(Failure { reason, again: Some(Duration::ZERO), ..Failure::default() })
             });
             tokens = reply.tokens.saturating_add(tokens);
@@ -115,7 +115,7 @@ impl Asker {
             let wait = failure.again.map(|again| again.max(pause - spread));
             let Some(wait) = wait.filter(|wait| retries < self.model.retries && *wait < left) else {
                 if retries > 0 {
-                    failure.reason += &format!(" (asked {} times)", u64::from(retries) + 1);
+                    failure.reason += &format!(" (after {} attempts)", u64::from(retries) + 1);
                 }
                 return Reply { predictions: Err(failure), tokens };
             };
@@ -181,7 +181,7 @@ impl Model {
                 let estimate = (sent + answer.body.len()).div_ceil(BYTES_PER_TOKEN) as u64;
                 let tokens = json["usage"]["total_tokens"].as_u64().unwrap_or(estimate);
                 let predictions =
-                    self.predictions(&json).ok_or_else(|| failure("the answer has no result: ", None));
+                    self.predictions(&json).ok_or_else(|| failure("the response has no result: ", None));
                 return Reply { predictions, tokens };
             }
             // It has the status of too many requests, but no money comes by waiting.

@@ -1,7 +1,7 @@
-//! Flink's model provider `openai`: chat completions and embeddings, of any server that speaks as OpenAI's does.
+//! Flink's `openai` model provider: chat completions and embeddings from any OpenAI-compatible server.
 //!
-//! - here: a model's options, what is sent for a text, and the columns that replies make
-//! - `ask`: one text on its way, and what the server's answers mean
+//! - this module: a model's options, the request body, and the output columns
+//! - `ask`: sends requests, with retries, and interprets the responses
 
 mod ask;
 
@@ -24,43 +24,43 @@ pub use self::ask::{Asked, Asker, Failure, Prediction, Reply};
 pub(crate) const OPTIONS: &[&[Declared]] = &[
     &[
         text("provider", "required", "`openai`"),
-        text("endpoint", "required", "the whole URL, which ends with `/chat/completions` or `/embeddings`"),
+        text("endpoint", "required", "the full URL, ending in `/chat/completions` or `/embeddings`"),
         secret("api-key", "required", "sent as `Authorization: Bearer …`"),
-        text("model", "required", "its name there"),
+        text("model", "required", "the model's name on the server"),
         choice(
             "error-handling-strategy",
             &["RETRY", "FAILOVER", "IGNORE"],
-            "a request that fails is sent again, fails the task, or leaves its row out",
+            "whether a failed request is retried, fails the task, or drops its row",
         ),
-        text("retry-num", "100", "how often it is sent again, within the timeout"),
-        choice("retry-fallback-strategy", &["FAILOVER", "IGNORE"], "when that has not helped"),
-        text(
-            "budget.total",
-            "no limit",
-            "tokens that one call of ML_PREDICT may use in all; an addition to Flink",
+        text("retry-num", "100", "maximum retries, within the timeout"),
+        choice(
+            "retry-fallback-strategy",
+            &["FAILOVER", "IGNORE"],
+            "the strategy after the retries are exhausted",
         ),
-        text("budget.per-minute", "no limit", "tokens that it may use in a minute; an addition to Flink"),
+        text("budget.total", "no limit", "total tokens that one ML_PREDICT call may use; not in Flink"),
+        text("budget.per-minute", "no limit", "tokens that it may use per minute; not in Flink"),
         needless("task"),
         needless("context-overflow-action"),
     ],
     &[
         text("system-prompt", "`You are a helpful assistant.`", ""),
-        text("temperature", "the server's", ""),
-        text("top-p", "the server's", ""),
-        text("presence-penalty", "the server's", ""),
-        text("max-tokens", "the server's", "of an answer"),
-        text("stop", "none", "texts at which an answer ends, separated by commas"),
-        text("n", "1", "answers for each row; each gives a row"),
+        text("temperature", "server default", ""),
+        text("top-p", "server default", ""),
+        text("presence-penalty", "server default", ""),
+        text("max-tokens", "server default", "maximum tokens per response"),
+        text("stop", "none", "comma-separated stop sequences"),
+        text("n", "1", "completions per input row; each produces an output row"),
         text("seed", "none", ""),
-        text("response-format", "the server's", "`text` or `json_object`"),
-        text("dimension", "the server's", "of embeddings"),
+        text("response-format", "server default", "`text` or `json_object`"),
+        text("dimension", "server default", "dimension of the embeddings"),
     ],
 ];
-/// Names that Flink still takes, and today's.
+/// Legacy option names that Flink still accepts, with their current names.
 const OLDER_NAMES: [(&str, &str); 3] =
     [("systemPrompt", "system-prompt"), ("topP", "top-p"), ("maxTokens", "max-tokens")];
 
-/// How many tokens may be used, as the server counts them.
+/// Limits on token usage, as counted by the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Budget {
     /// In all.
@@ -69,7 +69,7 @@ pub struct Budget {
     pub per_minute: Option<u64>,
 }
 
-/// What a column of the output has.
+/// The content of an output column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Gives {
     Prediction,
@@ -78,7 +78,7 @@ enum Gives {
     Headers,
 }
 
-/// A model whose definition is right.
+/// A validated model definition.
 pub struct Model {
     endpoint: Uri,
     api_key: String,
@@ -114,10 +114,12 @@ impl Model {
         options.declare("", OPTIONS);
         let provider = options.required("provider")?;
         if !provider.eq_ignore_ascii_case("openai") {
-            return Err(options.invalid("provider", provider, "'openai', the only provider here"));
+            return Err(options.invalid("provider", provider, "'openai', the only supported provider"));
         }
-        options
-            .refuse("max-context-size", "tokens are not counted here; cut the text, as by LEFT(text, n)")?;
+        options.refuse(
+            "max-context-size",
+            "tokens are not counted locally; truncate the input instead, for example with LEFT(text, n)",
+        )?;
         let url = options.required("endpoint")?;
         let endpoint =
             url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
@@ -130,7 +132,7 @@ impl Model {
         let api_key = options.required("api-key")?.trim().to_owned();
         if !api_key.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(ConnectorError::invalid(format!(
-                "'api-key' of model `{name}` has characters that no key has"
+                "'api-key' of model `{name}` contains invalid characters"
             )));
         }
         let strategy = one_of(&options, "error-handling-strategy", &["RETRY", "FAILOVER", "IGNORE"])?;
@@ -252,7 +254,7 @@ fn columns(input: &[Field], output: &[(Field, bool)], is_chat: bool) -> Result<V
         return Err("needs one INPUT column, a STRING".into());
     }
     let prediction = if is_chat { DataType::string() } else { list(TypeKind::Float.into()) };
-    let wanted = format!("needs one OUTPUT column that is no METADATA, of the type {prediction}");
+    let wanted = format!("needs one OUTPUT column that is not METADATA, of the type {prediction}");
     let headers = TypeKind::Map(Box::new(DataType::string()), Box::new(list(DataType::string())));
     let metadata = [
         ("error-string", Gives::Error, DataType::string()),
@@ -270,7 +272,12 @@ fn columns(input: &[Field], output: &[(Field, bool)], is_chat: bool) -> Result<V
         known.map(|(_, gives, _)| *gives).ok_or_else(|| {
             let all: Vec<_> =
                 metadata.iter().map(|(name, _, data_type)| format!("`{name}` {data_type}")).collect();
-            format!("has the METADATA `{}` {}; there are: {}", field.name, field.data_type, all.join(", "))
+            format!(
+                "has the unknown METADATA column `{}` {}; available: {}",
+                field.name,
+                field.data_type,
+                all.join(", ")
+            )
         })
     };
     let all: Vec<Gives> = output.iter().map(gives).collect::<Result<_, _>>()?;

@@ -10,7 +10,7 @@ use streamkeeper_types::ConnectorError;
 use crate::api::connector::{Connector, Lookup};
 use crate::{blackhole, datagen, elasticsearch, faker, filesystem, print, zookeeper};
 
-/// Those that every program has, by name.
+/// The built-in connectors, by name.
 pub(crate) const BUILT_IN: &[&Connector] = &[
     &blackhole::CONNECTOR,
     &datagen::CONNECTOR,
@@ -56,7 +56,10 @@ static REGISTERED: RwLock<Vec<&'static Connector>> = RwLock::new(Vec::new());
 pub fn register(connector: &'static Connector) -> Result<(), ConnectorError> {
     let mut registered = REGISTERED.write().unwrap_or_else(PoisonError::into_inner);
     if BUILT_IN.iter().chain(registered.iter()).any(|known| known.name == connector.name) {
-        return Err(ConnectorError::invalid(format!("there is a connector '{}' already", connector.name)));
+        return Err(ConnectorError::invalid(format!(
+            "a connector named '{}' is already registered",
+            connector.name
+        )));
     }
     let options = connector.options.iter().copied().flatten();
     options.filter(|option| option.kind == Kind::Secret).for_each(|option| declare(option.name));
@@ -85,7 +88,7 @@ pub fn all_names() -> (Vec<&'static str>, Vec<&'static str>) {
     (all().map(|connector| connector.name).collect(), FORMATS.iter().map(|format| format.name).collect())
 }
 
-/// A connector or a format, for people who write tables.
+/// A user-facing description of a connector or format: its name, capabilities and options.
 #[derive(Debug, Clone)]
 pub struct Described {
     /// Its name in a `WITH` clause.
@@ -159,7 +162,7 @@ mod tests {
         static PRINT: Connector = Connector::new("print");
         for taken in [&MINE, &PRINT] {
             let error = register(taken).expect_err("it is taken").to_string();
-            assert_eq!(error, format!("there is a connector '{}' already", taken.name));
+            assert_eq!(error, format!("a connector named '{}' is already registered", taken.name));
         }
     }
 }

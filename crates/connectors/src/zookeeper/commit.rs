@@ -1,11 +1,11 @@
-//! Writing a checkpoint's changes once.
+//! Commits a checkpoint's changes to ZooKeeper exactly once.
 //!
-//! A fence, a znode of its own per run, sink and subtask, names the last changes that were written. They are written by one `multi`
-//! together with the fence, on condition that the fence is as it was read. So committing again changes nothing, whoever does it, and
-//! a connection that is lost leaves nothing unknown: the fence tells.
+//! A fence znode per run, sink and subtask records the last committed changes. The changes and the fence are
+//! written in one `multi`, conditional on the fence being unchanged since it was read. So a repeated commit
+//! has no effect, in any process, and the fence shows the outcome after a lost connection.
 //!
-//! A restore raises the fence's epoch. What an attempt before it still tries to write is refused, and the numbers of its checkpoints
-//! may come again.
+//! A restore increments the fence's epoch. Writes by earlier attempts are then rejected, and their checkpoint
+//! ids may be reused.
 
 use std::collections::HashMap;
 
@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_zookeeper::{CreateMode, Error, Multi, Outcome, ZooKeeper};
 
-/// How often a commit that others get in the way of is tried.
+/// Maximum attempts of a commit that conflicts with concurrent writes.
 const ATTEMPTS: usize = 20;
 
-/// Znodes whose versions are remembered.
+/// Maximum number of znodes whose versions are cached.
 const MAX_KNOWN: usize = 1_000_000;
 
-/// What to do about a znode that somebody else has written.
+/// How to handle a znode that another client has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnConflict {
     /// Write over it.
@@ -41,7 +41,7 @@ pub(crate) struct Chunk {
     pub(crate) changes: Vec<(String, Option<Vec<u8>>)>,
 }
 
-/// What a fence's znode holds, as JSON.
+/// The JSON content of a fence znode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Fence {
     v: u32,
@@ -67,7 +67,7 @@ impl Fence {
     }
 }
 
-/// Of znodes that this process has written: the version that it gave each, or that it deleted it.
+/// For each znode that this process has written: its resulting version, or `None` if it was deleted.
 pub(crate) type Known = HashMap<String, Option<i32>>;
 
 /// The fence at `path` and its znode's version. Makes it where it is missing.
@@ -90,7 +90,9 @@ pub(crate) async fn read_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorRes
             Err(error) => return Err(failure(error)),
         }
     }
-    Err(OperatorError::recoverable(format!("{path}: the fence comes and goes")))
+    Err(OperatorError::recoverable(format!(
+        "{path}: cannot read the fence znode, which is repeatedly created and deleted"
+    )))
 }
 
 /// Begins a new epoch of the fence: what was written under the one before, and is not committed, never will be.
@@ -105,7 +107,7 @@ pub(crate) async fn raise_fence(zookeeper: &ZooKeeper, path: &str) -> OperatorRe
             Err(error) => return Err(failure(error)),
         }
     }
-    Err(OperatorError::recoverable(format!("{path}: the fence cannot be raised")))
+    Err(OperatorError::recoverable(format!("{path}: cannot increment the fence's epoch")))
 }
 
 /// Writes a chunk, unless it was written or its attempt is over.
@@ -160,7 +162,7 @@ pub(crate) async fn commit(
                     Error::NodeExists { .. } | Error::BadVersion { .. } => {}
                     Error::NotEmpty { ref path } => {
                         return Err(OperatorError::fatal(format!(
-                            "{path} is to be deleted, but has children; delete their rows first"
+                            "cannot delete {path}, which has children; delete their rows first"
                         )));
                     }
                     error => return Err(failure(error)),
@@ -171,7 +173,10 @@ pub(crate) async fn commit(
         }
     }
     let last = last.map_or_else(String::new, |error| error.to_string());
-    Err(OperatorError::recoverable(format!("{}: others get in the way of a commit: {last}", chunk.fence)))
+    Err(OperatorError::recoverable(format!(
+        "{}: every commit attempt conflicted with concurrent writes: {last}",
+        chunk.fence
+    )))
 }
 
 /// The request: the fence first, then each change as what there is demands it.
@@ -215,8 +220,8 @@ fn remember(chunk: &Chunk, exist: &[bool], outcomes: &[Outcome], known: &mut Kno
 
 fn conflict(path: &str) -> OperatorError {
     OperatorError::fatal(format!(
-        "{path} was changed by somebody else since this sink wrote it ('sink.on-conflict' = 'fail'); see what it is, and start \
-         again to write over it"
+        "{path} was changed by another client since this sink wrote it ('sink.on-conflict' = \
+         'fail'); inspect it, and restart the job to overwrite it"
     ))
 }
 

@@ -1,7 +1,8 @@
-//! Watches and reads what is followed, on the thread for ZooKeeper's I/O, and hands the readings to the task.
+//! Watches and reads znodes on the ZooKeeper I/O thread, and sends the results to the task.
 //!
-//! Invariant: whatever was read before its watch was set, or before a reconnect, is read again. So the last state is always handed
-//! over, and the queue may be short: while it is full, events gather, and become one reading.
+//! Invariant: anything read before its watch was set, or before a reconnect, is read again. So the latest
+//! state is always delivered, and the queue can be short: while it is full, watch events are coalesced into
+//! one read.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,19 +16,19 @@ use tokio::sync::mpsc::Sender;
 use crate::zookeeper::mirror::{Limits, Reading};
 use crate::zookeeper::znode::{Mode, ZNode, join};
 
-/// Znodes that are asked for at once.
+/// The number of znodes requested concurrently.
 const READ_AT_ONCE: usize = 256;
 
 /// With more changed znodes than this, everything is read.
 const MAX_DIRTY: usize = 10_000;
 
-/// Between two attempts when a server answers, but not as it should.
+/// The delay before retrying after an error response.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// What is handed to the task; an error ends it.
+/// A message to the task. An error is the last one.
 pub(crate) type Handed = Result<Reading, Error>;
 
-/// Follows a place until the task does not listen any more, or an error that does not pass.
+/// Watches a path until the task disconnects or a permanent error occurs.
 pub(crate) struct Follower {
     pub(crate) zookeeper: ZooKeeper,
     pub(crate) root: String,
@@ -38,7 +39,7 @@ pub(crate) struct Follower {
     pub(crate) notices: Notices,
 }
 
-/// What is to be read.
+/// The znodes that must be read again.
 #[derive(Debug, Default)]
 struct Dirty {
     everything: bool,
@@ -130,11 +131,11 @@ impl Follower {
             Some(_) => format!("there is no znode {} at {quorum}", self.root),
             // It is missing only below a chroot.
             None => format!(
-                "there is no znode {}, in which {quorum} ends",
+                "there is no znode {}, the chroot of {quorum}",
                 &quorum[quorum.find('/').unwrap_or(0)..]
             ),
         };
-        self.notices.warn(format!("{missing}: its rows come when somebody makes it"));
+        self.notices.warn(format!("{missing}: its rows are emitted once it is created"));
         Ok(())
     }
 

@@ -1,6 +1,6 @@
-//! What a task follows: readings come in, changes go out.
+//! The task side of a znode subscription: turns read results into changes.
 //!
-//! Invariant: a change is in the mirror when, and only when, it was handed out.
+//! Invariant: a change is applied to the mirror exactly when it is emitted.
 
 use std::collections::VecDeque;
 
@@ -16,13 +16,13 @@ use crate::zookeeper::mirror::{Change, Mirror, Reading};
 use crate::zookeeper::source::ZooKeeperSource;
 use crate::zookeeper::znode::ZNode;
 
-/// Readings that wait for the task.
+/// Capacity of the queue of read results.
 const QUEUE: usize = 16;
 
-/// Changes that are handed out at once.
+/// Maximum number of changes emitted at once.
 const BATCH: usize = 8192;
 
-/// Follows a place for one task.
+/// One task's subscription to a path.
 pub(crate) struct Following {
     source: ZooKeeperSource,
     readings: Receiver<Handed>,
@@ -75,7 +75,7 @@ impl Following {
                 Err(TryRecvError::Empty) => return Ok(None),
                 Err(TryRecvError::Disconnected) => {
                     let place = self.source.place();
-                    return Err(OperatorError::recoverable(format!("{place} is followed no more")));
+                    return Err(OperatorError::recoverable(format!("the watcher of {place} has stopped")));
                 }
             }
         }
@@ -83,7 +83,9 @@ impl Following {
         changes.iter().for_each(|change| self.mirror.apply(change));
         if let Some(excess) = self.mirror.excess(&self.source.limits) {
             let place = self.source.place();
-            return Err(OperatorError::fatal(format!("{place}: {excess}; follow less, or raise it")));
+            return Err(OperatorError::fatal(format!(
+                "{place}: {excess}; watch fewer znodes, or raise the limit"
+            )));
         }
         Ok(Some(changes))
     }
@@ -105,6 +107,6 @@ impl Following {
 }
 
 fn failure(place: &str, error: &streamkeeper_zookeeper::Error) -> OperatorError {
-    let message = format!("cannot follow {place}: {error}");
+    let message = format!("cannot watch {place}: {error}");
     if error.is_transient() { OperatorError::recoverable(message) } else { OperatorError::fatal(message) }
 }

@@ -1,12 +1,13 @@
-//! What the source has told of the znodes, and what a new reading adds to it: pure.
+//! A mirror of the znodes that the source has emitted, against which new reads are diffed. Pure.
 //!
-//! Invariant: the mirror holds exactly what was emitted, so a checkpoint of it finds later what changed meanwhile, deletions included.
+//! Invariant: the mirror holds exactly what was emitted, so after a restore it reveals all intervening
+//! changes, including deletions.
 
 use std::collections::BTreeMap;
 
 use crate::zookeeper::znode::ZNode;
 
-/// What was read.
+/// The result of reading all znodes, or one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reading {
     /// All that is followed: what is not in it does not exist.
@@ -24,7 +25,7 @@ pub(crate) struct Change {
     pub(crate) after: Option<ZNode>,
 }
 
-/// How much may be followed.
+/// Limits on the number and size of watched znodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub(crate) max_znodes: usize,
@@ -37,7 +38,7 @@ impl Default for Limits {
     }
 }
 
-/// The znodes as they were told.
+/// The znodes as they were last emitted.
 #[derive(Debug, Default)]
 pub(crate) struct Mirror {
     znodes: BTreeMap<String, ZNode>,

@@ -1,16 +1,17 @@
-//! ZooKeeper as a source and a sink.
+//! The ZooKeeper source and sink.
 //!
-//! The source follows a znode, its children or a subtree as a changelog: first what there is, then each change. It watches first and
-//! reads then, and reads again after each reconnect, so that the last state always arrives; changes in quick succession may become
-//! one. The sink keeps znodes as a table has its rows, and writes each checkpoint's changes once.
+//! The source reads a znode, its children or a subtree as a changelog: first the current state, then each
+//! change. It sets watches before reading, and reads again after each reconnect, so the latest state always
+//! arrives; rapid changes may be coalesced. The sink maintains one znode per row, and writes each
+//! checkpoint's changes exactly once.
 //!
-//! - `znode`: a znode's content and stat; what to follow
-//! - `mirror`: from what was read to what has changed; pure
-//! - `follow`: watches and reads, on the thread for ZooKeeper's I/O
-//! - `following`: what a task is handed of that
-//! - `source`: the source, for typed records and, by `rows`, for tables; the latter also to look up rows in
-//! - `sink`, `commit`: a checkpoint's changes, and writing them once
-//! - `options`: how a table names all this
+//! - `znode`: a znode's data and stat, and the watch mode
+//! - `mirror`: diffs reads into changes; pure
+//! - `follow`: watches and reads on the ZooKeeper I/O thread
+//! - `following`: the task side of that
+//! - `source`: the source for typed records and, through `rows`, for tables and lookup joins
+//! - `sink`, `commit`: buffer a checkpoint's changes, and write them exactly once
+//! - `options`: table options
 
 mod commit;
 mod follow;

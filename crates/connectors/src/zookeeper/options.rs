@@ -1,4 +1,4 @@
-//! `'connector' = 'zookeeper'`: a table's options, and what they make.
+//! Parses the options of `'connector' = 'zookeeper'` and creates the source or sink.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,36 +39,41 @@ const OPTIONS: &[Declared] = &[
     text(
         "zookeeper.quorum",
         "required",
-        "`host:port,host:port/chroot`; paths are below the chroot, which a sink makes if it is missing",
+        "`host:port,host:port/chroot`; paths are relative to the chroot, which a sink creates if it \
+         is missing",
     ),
     text("path", "required", "the znode"),
     choice("mode", &["node", "children", "tree"], "which znodes are rows"),
     text("format", "required", "`raw` or `json`"),
-    text("zookeeper.session-timeout", "60 s", "how long the server keeps a silent session"),
+    text("zookeeper.session-timeout", "60 s", "the ZooKeeper session timeout"),
     text(
         "zookeeper.connection-timeout",
         "15 s",
-        "how long a connection may be silent, at most 3/5 of the session timeout",
+        "how long a connection may be unresponsive, at most 3/5 of the session timeout",
     ),
-    secret("zookeeper.digest", "no login", "`user:password` of the `digest` scheme"),
-    secret("zookeeper.sasl", "no login", "`user:password` of SASL DIGEST-MD5"),
+    secret("zookeeper.digest", "none", "`user:password` for the `digest` scheme"),
+    secret("zookeeper.sasl", "none", "`user:password` for SASL DIGEST-MD5"),
     flag(
         "zookeeper.client.secure",
         "false",
-        "connect by TLS. The files of the next options are read on each machine",
+        "connects with TLS. The files in the next options are read on each machine",
     ),
-    text("zookeeper.ssl.trustStore.location", "those of the system", "whom to trust: JKS, PKCS12 or PEM"),
+    text(
+        "zookeeper.ssl.trustStore.location",
+        "system CAs",
+        "the trusted CA certificates: JKS, PKCS12 or PEM",
+    ),
     secret("zookeeper.ssl.trustStore.password", "none", "its password"),
-    text("zookeeper.ssl.keyStore.location", "none", "the certificate to show, with its key"),
+    text("zookeeper.ssl.keyStore.location", "none", "the client certificate and its key"),
     secret("zookeeper.ssl.keyStore.password", "none", "its password"),
-    flag("zookeeper.ssl.hostnameVerification", "true", "the server's certificate must be for its host"),
-    text("scan.max-znodes", "100000", "a source fails if there are more"),
-    text("scan.max-bytes", "256 MB", "the same, for the size of paths and data together"),
-    text("sink.max-document-size", "256 KB", "a sink refuses larger documents"),
+    flag("zookeeper.ssl.hostnameVerification", "true", "the server's certificate must match its host name"),
+    text("scan.max-znodes", "100000", "a source fails if there are more znodes"),
+    text("scan.max-bytes", "256 MB", "a source fails if the paths and data together are larger"),
+    text("sink.max-document-size", "256 KB", "a sink rejects larger documents"),
     choice(
         "sink.on-conflict",
         &["overwrite", "fail"],
-        "what to do with a znode that somebody else has changed",
+        "how to handle a znode that another client has changed",
     ),
     text("sink.fence-path", "`/streamkeeper-sinks`", "where the sink records what it has written"),
     ignored("sink.parallelism"),
@@ -77,7 +82,7 @@ const OPTIONS: &[Declared] = &[
 /// The keys of `METADATA FROM`.
 const METADATA_KEYS: &str = "path, version, czxid, mzxid, ctime, mtime, ephemeral-owner";
 
-/// What both directions need.
+/// The parsed options that the source and the sink share.
 struct Place {
     session: SessionOptions,
     root: String,
@@ -170,8 +175,8 @@ fn key_column(table: &TableDescriptor, mode: Mode) -> Result<Option<usize>, Conn
             Ok(Some(*key))
         }
         _ => Err(ConnectorError::invalid(format!(
-            "table `{name}`: the PRIMARY KEY of a 'zookeeper' table is one STRING column, which holds the znode's name \
-             seen from 'path'"
+            "table `{name}`: the PRIMARY KEY of a 'zookeeper' table must be one STRING column, which \
+             holds the znode's name relative to 'path'"
         ))),
     }
 }

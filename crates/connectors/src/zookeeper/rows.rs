@@ -1,6 +1,7 @@
-//! Znodes as rows of a table: columns of the format, the key, metadata, and the row kind.
+//! Converts znodes to table rows: the format's columns, the key, metadata and the row kind.
 //!
-//! The row that an update or a deletion takes back is decoded from the data that were told before, so it is the row that was given.
+//! The row that an update or deletion retracts is decoded from the previously emitted data, so it equals the
+//! row that was emitted.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use crate::zookeeper::mirror::Change;
 use crate::zookeeper::source::{Rows, ZooKeeperSource, enumerator};
 use crate::zookeeper::znode::{ZNode, below};
 
-/// What is known of a znode beside its data: the connector's metadata.
+/// A metadata column of the connector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Metadata {
     Path,
@@ -117,7 +118,7 @@ impl LookupSource for TableSource {
     }
 }
 
-/// A table that is looked up in.
+/// A lookup table backed by znodes.
 struct Looked {
     following: Following,
     rows: TableRows,

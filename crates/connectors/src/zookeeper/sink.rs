@@ -1,4 +1,5 @@
-//! The sink: keeps a znode per key. Nothing is written before the checkpoint that holds it is durable.
+//! The ZooKeeper sink, which maintains one znode per key. Changes are written only after their checkpoint is
+//! durable.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,13 +18,13 @@ use streamkeeper_zookeeper::{Error, Multi, Options, ZooKeeper, block_on};
 use crate::zookeeper::commit::{Chunk, Known, OnConflict, commit, failure, raise_fence, read_fence};
 use crate::zookeeper::znode::{Mode, join};
 
-/// Changes of one request, at most.
+/// Maximum number of changes per request.
 const MAX_OPERATIONS: usize = 500;
 
-/// Left free in a request.
+/// The number of bytes left free in a request.
 const MARGIN: usize = 4096;
 
-/// Znodes and bytes that one checkpoint may change, per subtask.
+/// Maximum number of znodes that one checkpoint may change, per subtask. The next constant limits their size.
 const MAX_CHANGES: usize = 1_000_000;
 const MAX_CHANGED_BYTES: usize = 256 << 20;
 
@@ -50,7 +51,7 @@ pub(crate) struct ZooKeeperSink {
     shared: Arc<Shared>,
 }
 
-/// What writers and committer share: one session.
+/// The state shared by the writers and the committer, including one session.
 struct Shared {
     options: SinkOptions,
     session: Mutex<Option<ZooKeeper>>,
@@ -126,7 +127,7 @@ impl Writer {
                 _ if array.is_null(row) => Ok(Vec::new()),
                 ArrowType::Utf8 => Ok(array.as_string::<i32>().value(row).as_bytes().to_vec()),
                 ArrowType::Binary => Ok(array.as_binary::<i32>().value(row).to_vec()),
-                other => Err(OperatorError::fatal(format!("raw: a column of type {other} has no form"))),
+                other => Err(OperatorError::fatal(format!("raw: a column of type {other} is not supported"))),
             };
             return (0..batch.num_rows()).map(value).collect();
         };
@@ -146,7 +147,7 @@ impl Writer {
         if !parts_are_names || (options.mode == Mode::Children && name.contains('/')) {
             let root = &options.root;
             return Err(OperatorError::fatal(format!(
-                "{name:?} is no name of a znode {} {root}",
+                "{name:?} is not a valid name for a znode {} {root}",
                 match options.mode {
                     Mode::Children => "directly below",
                     Mode::Node | Mode::Tree => "below",
@@ -173,8 +174,8 @@ impl Writer {
         self.changes.insert(path, document);
         if self.changes.len() > MAX_CHANGES || self.bytes > MAX_CHANGED_BYTES {
             return Err(OperatorError::fatal(format!(
-                "more than {MAX_CHANGES} znodes or {MAX_CHANGED_BYTES} bytes are to be written with one checkpoint; take \
-                 checkpoints more often ('execution.checkpointing.interval')"
+                "one checkpoint would write more than {MAX_CHANGES} znodes or {MAX_CHANGED_BYTES} \
+                 bytes; take checkpoints more often ('execution.checkpointing.interval')"
             )));
         }
         Ok(())
@@ -235,7 +236,7 @@ impl Committer for ZooKeeperCommitter {
             .iter()
             .map(|bytes| {
                 postcard::from_bytes::<Chunk>(bytes)
-                    .map_err(|e| OperatorError::fatal(format!("a commit in the checkpoint is damaged: {e}")))
+                    .map_err(|e| OperatorError::fatal(format!("a commit in the checkpoint is corrupt: {e}")))
             })
             .collect::<OperatorResult<Vec<_>>>()?;
         chunks.sort_by(|a, b| (&a.fence, a.place).cmp(&(&b.fence, b.place)));

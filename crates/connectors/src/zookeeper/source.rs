@@ -1,4 +1,5 @@
-//! The source: one split, read by the first subtask, whose position is all that was told.
+//! The ZooKeeper source. It has one split, read by the first subtask, whose state is the set of emitted
+//! znodes.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -16,11 +17,12 @@ use crate::zookeeper::znode::{Mode, ZNode};
 
 const SPLIT: &str = "zookeeper";
 
-/// Follows a znode, its children, or all below it: first what there is, then each change, without end. Each [`ZNode`] has its time of
-/// modification as event time. A znode that is not there, or not yet, is waited for.
+/// An unbounded source that watches a znode, its children or its subtree. It emits the current state, and
+/// then each change. A [`ZNode`]'s event time is its modification time. If the znode does not exist, the
+/// source waits for it.
 ///
-/// Changes in quick succession may become one; the last always arrives. What the source holds of the znodes is in the checkpoint, so
-/// after a restore exactly what changed or was deleted meanwhile is told.
+/// Rapid changes may be coalesced; the latest always arrives. The emitted znodes are checkpointed, so after a
+/// restore the source emits exactly the intervening changes and deletions.
 ///
 /// ```no_run
 /// use streamkeeper_connectors::zookeeper::ZooKeeperSource;
@@ -100,13 +102,13 @@ impl ZooKeeperSource {
     }
 }
 
-/// Makes batches of changes.
+/// Converts changes into batches.
 pub(crate) trait Rows<B> {
     /// `None`: nothing of it is to be seen.
     fn batch(&mut self, changes: &[Change]) -> OperatorResult<Option<B>>;
 }
 
-/// Changes as [`ZNode`]s.
+/// Emits changes as [`ZNode`] records.
 struct Typed;
 
 impl Rows<Records<ZNode>> for Typed {
@@ -135,7 +137,7 @@ pub(crate) fn enumerator(restored: Option<&[u8]>) -> OperatorResult<Box<dyn Spli
     let split = match restored {
         None => Some(fresh),
         Some(bytes) => postcard::from_bytes(bytes).map_err(|e| {
-            OperatorError::fatal(format!("the ZooKeeper source's checkpoint is damaged: {e}"))
+            OperatorError::fatal(format!("the ZooKeeper source's checkpoint is corrupt: {e}"))
         })?,
     };
     Ok(Box::new(OneSplit(split)))
@@ -174,7 +176,7 @@ impl<B, R: Rows<B>> SourceReader<B> for Reader<B, R> {
             Vec::new()
         } else {
             postcard::from_bytes(&split.payload).map_err(|e| {
-                OperatorError::fatal(format!("the checkpoint of {} is damaged: {e}", self.source.place()))
+                OperatorError::fatal(format!("the checkpoint of {} is corrupt: {e}", self.source.place()))
             })?
         };
         self.following = Some(Following::start(&self.source, &self.context, told)?);
@@ -199,7 +201,7 @@ impl<B, R: Rows<B>> SourceReader<B> for Reader<B, R> {
     fn snapshot(&mut self) -> OperatorResult<Vec<Split>> {
         let Some(following) = &self.following else { return Ok(Vec::new()) };
         let payload = postcard::to_allocvec(&following.told()).map_err(|e| {
-            OperatorError::fatal(format!("cannot encode what is known of {}: {e}", self.source.place()))
+            OperatorError::fatal(format!("cannot serialize the state of {}: {e}", self.source.place()))
         })?;
         Ok(vec![Split { id: SPLIT.to_owned(), payload, watermark: MIN_WATERMARK }])
     }

@@ -1,4 +1,4 @@
-//! A znode as records have it, and what can be followed.
+//! The znode record type, and the watch modes.
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_zookeeper::Stat;
@@ -59,7 +59,7 @@ impl ZNode {
     }
 }
 
-/// What of the tree is followed.
+/// Which znodes are watched: one znode, its children or its subtree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// The znode itself.

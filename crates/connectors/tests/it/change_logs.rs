@@ -87,7 +87,7 @@ fn debeziums_values_are_read_by_the_schema_of_the_record() {
     assert!(error.contains("decimal.handling.mode=string"), "{error}");
     assert!(error.contains("'debezium-json.schema-include' = 'true'"), "{error}");
     let error = read("debezium-json", &COLUMNS[4..5], &[], &payload(row)).unwrap_err();
-    assert!(error.contains("the record's schema says the unit"), "{error}");
+    assert!(error.contains("the unit in the record's schema"), "{error}");
     let sure = [COLUMNS[0].clone(), COLUMNS[3].clone(), COLUMNS[5].clone()];
     assert_eq!(
         read("debezium-json", &sure, &[], &payload(row)).unwrap(),
@@ -133,7 +133,7 @@ fn change_logs_tell_where_a_row_comes_from() {
     let keys = ["database", "primary-key-columns", "ingestion-timestamp"];
     assert_eq!(read("maxwell-json", &id, &keys, maxwell).unwrap(), "+I[1970-01-01T00:00:03Z, [id], d, 1]\n");
     let error = read("maxwell-json", &id, &["source.table"], maxwell).unwrap_err();
-    assert!(error.contains("'maxwell-json' has 'database', 'table'"), "{error}");
+    assert!(error.contains("'maxwell-json' are: 'database', 'table'"), "{error}");
     assert_eq!(metadata_type("kafka", "value.source.table"), Some(DataType::string()));
     assert_eq!(metadata_type("kafka", "source.table"), None);
 }

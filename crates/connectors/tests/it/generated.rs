@@ -103,7 +103,7 @@ fn nested_values_are_made_of_their_parts_and_are_bounded() {
     assert!(refusal(&[("fields.m.length", "2000")]).contains("'fields.m.length'"));
     assert!(
         refusal(&[("fields.m.value.length", "500"), ("fields.m.value.element.length", "1000000")])
-            .contains("shorten it")
+            .contains("reduce `fields.")
     );
     let options =
         [("fields.m.length", "4"), ("fields.m.value.length", "2"), ("number-of-rows", "10"), ("seed", "3")];

@@ -87,7 +87,7 @@ fn a_file_that_was_taken_away_is_told_from_one_that_was_lost() {
     committer.recover(LINEAGE, Some(1), &first).unwrap();
     let lost = committer.recover(LINEAGE, Some(1), &second).unwrap_err();
     assert!(!lost.is_recoverable() && lost.to_string().starts_with("neither "), "{lost}");
-    assert!(lost.to_string().contains("-2-0 is there: rows of checkpoint 2, "), "{lost}");
+    assert!(lost.to_string().contains("-2-0 exists: rows of the completed checkpoint 2 "), "{lost}");
     // A checkpoint of a version that had no marks does not say which it was.
     let mut old: serde_json::Value = serde_json::from_slice(&second[0]).unwrap();
     old.as_object_mut().unwrap().retain(|key, _| key == "pending" || key == "visible");
@@ -99,7 +99,7 @@ fn a_file_that_was_taken_away_is_told_from_one_that_was_lost() {
     let away = dir.path().with_extension("away");
     std::fs::rename(dir.path(), &away).unwrap();
     let error = committer.recover(LINEAGE, Some(1), &third).unwrap_err();
-    assert!(error.is_recoverable() && error.to_string().ends_with(" is away"), "{error}");
+    assert!(error.is_recoverable() && error.to_string().ends_with(" is missing"), "{error}");
     std::fs::rename(&away, dir.path()).unwrap();
     committer.recover(LINEAGE, Some(1), &third).unwrap();
 }

@@ -144,7 +144,7 @@ fn what_a_file_looks_like_is_told() {
         ),
         ("data.csv", &gzip(b"1,a\n"), "its name must end in .gz"),
         ("book.csv", b"PK\x03\x04\x14\0", "its name must end in .zip, or in .xlsx"),
-        ("cut.zip", &zip(&[("a.csv", b"1,a\n")])[..40], "no whole ZIP archive"),
+        ("cut.zip", &zip(&[("a.csv", b"1,a\n")])[..40], "ZIP archive is incomplete"),
     ] {
         let error = error(name, bytes);
         assert!(error.contains(expected), "{error}");
@@ -189,5 +189,5 @@ fn a_pipe_gives_its_rows_once() {
     let mut second = source.reader(&OperatorContext { attempt: 1, ..context }).unwrap();
     second.add_split(split()).unwrap();
     let error = second.poll(0).unwrap_err().to_string();
-    assert!(error.contains("no regular file but a pipe"), "{error}");
+    assert!(error.contains("a pipe, not a regular file"), "{error}");
 }

@@ -1,10 +1,11 @@
-//! Who one is in S3: by the configuration, else as AWS's SDKs look for it: the environment, a pod's web identity, the files of AWS's tools, and
-//! what serves a container.
+//! Resolves S3 credentials: from the configuration, or else like the AWS SDKs from the environment, a pod's
+//! web identity, the AWS profile files and the container credentials endpoint.
 //!
-//! - `profile`: the files of AWS's tools
-//! - `temporary`: credentials that end, and are had anew
+//! - `profile`: the AWS profile files
+//! - `temporary`: expiring credentials and their renewal
 //!
-//! Invariant: the address at which a cloud's machines find their credentials is asked only if the configuration names a provider of such.
+//! Invariant: the instance metadata service is contacted only if the configuration names an instance
+//! credentials provider.
 
 mod profile;
 mod temporary;
@@ -21,7 +22,8 @@ pub(crate) use self::temporary::Temporary;
 use self::temporary::{OF_CONTAINERS, Origin};
 use crate::settings::Settings;
 
-/// Providers of Java, by their class: those of nobody in particular, of the machine, and of what is looked through here in any case.
+/// Java credential providers by class name. The three lists are anonymous access, instance profiles, and the
+/// sources that are always searched.
 const ANONYMOUS: &[&str] = &["AnonymousAWSCredentialsProvider", "AnonymousCredentialsProvider"];
 const OF_MACHINE: &[&str] = &["InstanceProfileCredentialsProvider", "IAMInstanceCredentialsProvider"];
 const USUAL: &[&str] = &[
@@ -89,7 +91,7 @@ pub(crate) fn find(
             Ok(Some(Source::Known(AwsCredential { key_id, secret_key, token })))
         }
         (None, None) => Ok(None),
-        _ => Err(refused("an access key and a secret key belong together, and only one of them is set")),
+        _ => Err(refused("an access key and a secret key must be set together, but only one of them is set")),
     };
     if let Some(set) = known(get("access-key"), get("secret-key"), get("session.token"))? {
         return Ok(set);
@@ -117,8 +119,9 @@ pub(crate) fn find(
         return Ok(Source::Machine);
     }
     Err(refused(&format!(
-        "there are no credentials for it: set s3.access-key and s3.secret-key where this process is configured, or AWS_ACCESS_KEY_ID and \
-         AWS_SECRET_ACCESS_KEY in its environment, or write profile '{}' into {}",
+        "no credentials were found: set s3.access-key and s3.secret-key in this process's \
+         configuration, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in its environment, or add \
+         profile '{}' to {}",
         profile.name,
         profile.paths[0].display()
     )))
@@ -166,7 +169,7 @@ mod tests {
         assert_eq!(found(&[], &[file]).unwrap(), "default:d");
         assert_eq!(found(&[], &[file, ("AWS_PROFILE", "other")]).unwrap(), "other:o");
         assert_eq!(found(&[("fs.s3a.auth.profile.name", "other")], &[file]).unwrap(), "other:o");
-        assert!(found(&set[..1], &variables).unwrap_err().contains("belong together"));
+        assert!(found(&set[..1], &variables).unwrap_err().contains("must be set together"));
         let none = [("HOME", home.path().to_str().unwrap())];
         let told = found(&[], &none).unwrap_err();
         assert!(told.contains("AWS_ACCESS_KEY_ID") && told.contains(".aws/credentials"), "{told}");

@@ -1,4 +1,4 @@
-//! Profiles in the files of AWS's tools, which have credentials or the program that gives them.
+//! Reads AWS profile files, which contain credentials or a `credential_process` command.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -15,14 +15,14 @@ use super::refused;
 use super::temporary::{Found, of_json};
 use crate::settings::Settings;
 
-/// A larger file is none of credentials.
+/// Maximum size of a profile file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// The entry that names a program, and how long that may run.
+/// The profile entry that names a credentials command. The next constant is that command's timeout.
 const PROGRAM: &str = "credential_process";
 const RUN: Duration = Duration::from_secs(60);
 
-/// A profile in the files of AWS's tools.
+/// A profile in the AWS credentials and config files.
 #[derive(Debug)]
 pub(crate) struct Profile {
     /// The credentials file, and the one with other settings, which may have them too.
@@ -81,7 +81,7 @@ impl Profile {
         if let Some((key_id, secret_key)) = take("aws_access_key_id").zip(take("aws_secret_access_key")) {
             return Ok((AwsCredential { key_id, secret_key, token: take("aws_session_token") }, None));
         }
-        let missing = || refused(&format!("profile '{}' has no credentials any more", self.name));
+        let missing = || refused(&format!("profile '{}' no longer has credentials", self.name));
         let program = take(PROGRAM).ok_or_else(missing)?;
         let failed = |reason: &dyn std::fmt::Display| {
             io::Error::other(format!("{PROGRAM} of profile '{}': {reason}", self.name))
@@ -92,7 +92,7 @@ impl Profile {
             return Err(failed(&format_args!("{}: {}", output.status, said.trim())));
         }
         let told = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
-        let (credential, ends) = of_json(&told).ok_or_else(|| failed(&"it writes none"))?;
+        let (credential, ends) = of_json(&told).ok_or_else(|| failed(&"it returned no credentials"))?;
         // Those that do not end are not asked for again and again.
         Ok((credential, ends.or(Some(DateTime::<Utc>::MAX_UTC))))
     }
@@ -109,7 +109,7 @@ async fn run(program: &str, at_most: Duration) -> io::Result<Output> {
         Ok(output) => output?,
         Err(_) => {
             kill_process_group(group, Signal::KILL)?;
-            Err(io::Error::new(ErrorKind::TimedOut, "it does not end"))
+            Err(io::Error::new(ErrorKind::TimedOut, "it timed out"))
         }
     }
 }
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!((found.key_id.as_str(), found.token, ends), ("a", None, Some(DateTime::<Utc>::MAX_UTC)));
         let failed = find("echo no >&2; exit 3").expect_err("it has failed");
         assert!(failed.contains("credential_process") && failed.contains("3: no"), "{failed}");
-        assert!(find("echo {}").expect_err("there are none").contains("none"));
+        assert!(find("echo {}").expect_err("there are none").contains("no credentials"));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let left = home.path().join("left");
         let hangs = format!("(sleep 1; touch {}) & sleep 60", left.display());

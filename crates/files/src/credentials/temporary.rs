@@ -1,7 +1,8 @@
-//! Credentials that end, and are had anew: from the files and programs of AWS's tools, from what serves a container, and for the token of a pod.
+//! Fetches and renews temporary credentials: from AWS profiles and their commands, from the container
+//! credentials endpoint, and for a pod's web identity token.
 //!
-//! Invariant: each is asked for only where its own variables or files are set. No address is asked that they do not name, but for the one that
-//! belongs to `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
+//! Invariant: each source is used only if its own variables or files are set. Only the addresses that they
+//! name are contacted, plus the fixed one for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,23 +25,23 @@ use super::profile::Profile;
 use super::refused;
 use crate::refusals;
 
-/// How long it is relied on credentials that do not say when they end, and on any that were just had.
+/// How long credentials without an expiry are cached, and the minimum for any that were just fetched.
 const FRESH: Duration = Duration::from_secs(60);
 
-/// So long before their end others are asked for.
+/// Credentials are renewed this long before they expire.
 const EARLY: TimeDelta = TimeDelta::minutes(5);
 
-/// How long a server of credentials may take, and how long its answer may be.
+/// Timeout of a request to a credentials endpoint.
 const PATIENCE: Duration = Duration::from_secs(5);
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 
-/// Where the path of `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI` is, in ECS.
+/// The ECS base URL for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
 pub(super) const OF_CONTAINERS: &str = "http://169.254.170.2";
 
-/// Addresses that may be asked without TLS: this machine's, and those of ECS and EKS.
+/// The ECS and EKS addresses, which may be contacted without TLS, like this machine's own.
 const PLAIN: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
 
-/// Where credentials are had.
+/// A source of temporary credentials.
 pub(crate) enum Origin {
     /// The files of AWS's tools.
     Profile(Profile),
@@ -69,7 +70,7 @@ pub(crate) enum Token {
     Text(String),
 }
 
-/// Credentials, and when they end; `None`: that is not known.
+/// Credentials and their expiry; `None` if it is unknown.
 pub(super) type Found = (AwsCredential, Option<DateTime<Utc>>);
 
 impl Origin {
@@ -84,7 +85,8 @@ impl Origin {
                 Some(url) if may_be_asked(&url) => url,
                 Some(url) => {
                     return Err(refused(&format!(
-                        "AWS_CONTAINER_CREDENTIALS_FULL_URI is {url}: it has to begin with https://, or to name this machine"
+                        "AWS_CONTAINER_CREDENTIALS_FULL_URI is {url}: it must begin with https://, \
+                         or refer to this machine"
                     )));
                 }
                 None => return Ok(None),
@@ -149,7 +151,7 @@ impl Origin {
             Self::WebIdentity { .. } => of_xml(&answer.text()),
             _ => serde_json::from_slice(&answer.body).ok().as_ref().and_then(of_json),
         };
-        found.ok_or_else(|| io::Error::other(failed(&"the answer has none")))
+        found.ok_or_else(|| io::Error::other(failed(&"the response contains none")))
     }
 }
 
@@ -196,7 +198,7 @@ fn of_xml(answer: &str) -> Option<Found> {
     Some((credential, text("Expiration").and_then(|time| time.parse().ok())))
 }
 
-/// Credentials that are had anew before they end, and when they are refused.
+/// Credentials that are renewed before they expire, and when they are rejected.
 pub(crate) struct Temporary {
     pub(super) origin: Arc<Origin>,
     client: Arc<Client<Body>>,

@@ -1,6 +1,7 @@
-//! Avro's files, value by value: for documents such as Iceberg's manifests, and not for the rows of a table.
+//! Reads and writes Avro object container files value by value. It is meant for metadata such as Iceberg's
+//! manifests, not for table rows.
 //!
-//! Invariant: whatever a file claims, reading it takes no more than its limits.
+//! Invariant: reading stays within the limits below, whatever sizes a file declares.
 
 use std::io::{Read, Write};
 
@@ -8,15 +9,15 @@ use super::schema::{Names, Schema, Written};
 
 const MAGIC: &[u8] = b"Obj\x01";
 const SYNC_BYTES: usize = 16;
-/// Of a block, when it is not compressed.
+/// Maximum uncompressed size of a block.
 const MAX_BLOCK_BYTES: usize = 256 << 20;
 /// A block that is written ends at this size.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Values within one record, and within each other.
+/// Maximum number of values in one record. The next constant limits their nesting.
 const MAX_VALUES: usize = 4 << 20;
 const MAX_DEPTH: usize = 32;
 
-/// A value. Texts are bytes, and the fields of a record have the names of its schema.
+/// An Avro value. Strings are bytes, and record fields are named as in the schema.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Datum<'s> {
     Null,
@@ -56,11 +57,11 @@ struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8], String> {
-        self.0.split_off(..length).ok_or_else(|| "it is cut".to_owned())
+        self.0.split_off(..length).ok_or_else(|| "it is truncated".to_owned())
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], String> {
-        self.take(N)?.try_into().map_err(|_| "it is cut".to_owned())
+        self.take(N)?.try_into().map_err(|_| "it is truncated".to_owned())
     }
 
     fn long(&mut self) -> Result<i64, String> {
@@ -142,7 +143,7 @@ impl<'a> Input<'a> {
 
 /// Gives each record of a file to `take`.
 pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>) -> Result<(), String> {
-    let mut input = Input(file.strip_prefix(MAGIC).ok_or("it is no file of Avro")?);
+    let mut input = Input(file.strip_prefix(MAGIC).ok_or("it is not an Avro file")?);
     let (mut schema, mut codec) = (&b""[..], &b"null"[..]);
     input.each(|input| {
         match (input.bytes()?, input.bytes()?) {
@@ -158,7 +159,7 @@ pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>)
         let count = input.length()?;
         let block = decompressed(codec, input.bytes()?)?;
         if input.take(SYNC_BYTES)? != sync || count > block.len() {
-            return Err("a block is damaged".to_owned());
+            return Err("a block is corrupt".to_owned());
         }
         let mut records = Input(&block);
         for _ in 0..count {
@@ -169,14 +170,14 @@ pub fn read(file: &[u8], mut take: impl FnMut(&Datum<'_>) -> Result<(), String>)
 }
 
 fn decompressed(codec: &[u8], block: &[u8]) -> Result<Vec<u8>, String> {
-    let damaged = |error: &dyn std::fmt::Display| format!("a block is damaged: {error}");
+    let damaged = |error: &dyn std::fmt::Display| format!("a block is corrupt: {error}");
     let too_long = || format!("a block has more than {MAX_BLOCK_BYTES} bytes");
     let reader: Box<dyn Read> = match codec {
         b"null" => Box::new(block),
         b"deflate" => Box::new(flate2::read::DeflateDecoder::new(block)),
         b"zstandard" => Box::new(ruzstd::decoding::StreamingDecoder::new(block).map_err(|e| damaged(&e))?),
         b"snappy" => {
-            let (block, sum) = block.split_last_chunk().ok_or("it is cut")?;
+            let (block, sum) = block.split_last_chunk().ok_or("it is truncated")?;
             if snap::raw::decompress_len(block).map_err(|e| damaged(&e))? > MAX_BLOCK_BYTES {
                 return Err(too_long());
             }
@@ -268,7 +269,7 @@ fn put(datum: &Datum<'_>, (written, schema): (&Written, &Schema), out: &mut Vec<
                 put(datum.get(name), (written, schema), out).map_err(|why| format!("{name}: {why}"))?;
             }
         }
-        _ => return Err("the value is missing, or of another type".to_owned()),
+        _ => return Err("the value is missing, or has the wrong type".to_owned()),
     }
     Ok(())
 }

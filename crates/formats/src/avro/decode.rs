@@ -1,4 +1,5 @@
-//! Records into columns, by the schema that wrote them. Fields are found by their names; others are passed over.
+//! Decodes Avro records into columns, using the writer schema. Fields are matched by name; other fields are
+//! skipped.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -15,7 +16,7 @@ use crate::codec::{Decoder, RecordError, Unreadable, projected_schema};
 use crate::column::Column;
 use crate::units::{mismatch, push_decimal, push_integer};
 
-/// Values within each other, at most: a type may hold itself.
+/// Maximum nesting depth of values. Types can be recursive.
 const MAX_DEPTH: usize = 1000;
 
 pub(crate) struct AvroDecoder {
@@ -53,10 +54,10 @@ impl AvroDecoder {
         }
         match bytes.split_first_chunk::<5>() {
             Some(([0, number @ ..], rest)) => Ok((u32::from_be_bytes(*number), rest)),
-            _ => Err(
-                "it does not begin with a zero and the number of a schema, as 'avro-confluent' messages do"
-                    .into(),
-            ),
+            _ => {
+                Err("it does not begin with a zero byte and a schema id, as 'avro-confluent' messages do"
+                    .into())
+            }
         }
     }
 
@@ -66,7 +67,7 @@ impl AvroDecoder {
             return Err("its schema is not known".into());
         };
         let Schema::Record(fields) = written.resolve(&written.root) else {
-            return Err("its schema is no record".into());
+            return Err("its schema is not a record".into());
         };
         let input = &mut Input { bytes, written: &written, depth: 0 };
         for (name, schema) in fields {
@@ -80,7 +81,7 @@ impl AvroDecoder {
         }
         if !input.bytes.is_empty() {
             return Err(format!(
-                "{} bytes are left behind it: it was written with another schema",
+                "{} bytes remain after the record: it was written with another schema",
                 input.bytes.len()
             ));
         }
@@ -145,7 +146,7 @@ impl<'a> Input<'a> {
     /// As [`Input::read`], of a value that is in another one.
     fn within(&mut self, schema: &Schema, column: Option<&mut Column>) -> Result<(), String> {
         if self.depth == MAX_DEPTH {
-            return Err(format!("it has more than {MAX_DEPTH} values within each other"));
+            return Err(format!("its values are nested more than {MAX_DEPTH} deep"));
         }
         self.depth += 1;
         self.read(schema, column)?;
@@ -240,7 +241,7 @@ fn push_bytes(column: Option<&mut Column>, bytes: &[u8], scale: Option<u8>) -> R
     match column {
         None => {}
         Some(Column::Text(c)) => {
-            std::str::from_utf8(bytes).map_err(|_| "it is no UTF-8")?;
+            std::str::from_utf8(bytes).map_err(|_| "it is not valid UTF-8")?;
             c.push(bytes);
         }
         Some(Column::Binary(c)) => c.push(bytes),

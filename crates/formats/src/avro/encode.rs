@@ -1,4 +1,4 @@
-//! Rows as records of the schema that Flink makes of a table's columns.
+//! Encodes rows as Avro records, with the schema that Flink derives from a table's columns.
 
 use arrow::array::{Array, RecordBatch};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -134,7 +134,7 @@ fn write(
             }
             for at in range {
                 let Cells::Text(texts) = keys.as_ref() else {
-                    return Err(OperatorError::fatal("avro: the keys of a map must be texts"));
+                    return Err(OperatorError::fatal("avro: the keys of a map must be strings"));
                 };
                 bytes(texts.value(at).as_bytes(), out);
                 write(schema, map.values().as_ref(), values, at, out)?;

@@ -1,9 +1,9 @@
-//! `avro` and `avro-confluent`: records in Avro's binary form, as messages have them.
+//! The `avro` and `avro-confluent` formats: messages in Avro's binary encoding.
 //!
-//! - `schema`: Avro's schemas, from their text and of a table's columns
-//! - `decode`, `encode`: records by a schema
-//! - `container`: files of such records, for Iceberg's manifests
-//! - `registry`: schemas by the number that a message begins with
+//! - `schema`: parses Avro schemas, and derives them from a table's columns
+//! - `decode`, `encode`: convert records
+//! - `container`: object container files, for Iceberg's manifests
+//! - `registry`: fetches schemas by the id at the start of a message
 
 pub mod container;
 mod decode;
@@ -22,11 +22,11 @@ pub(crate) use decode::AvroDecoder;
 pub(crate) use encode::AvroEncoder;
 
 pub(crate) const OPTIONS: &[Declared] =
-    &[text("encoding", "`binary`", "the only one"), only("timestamp_mapping.legacy", "true")];
+    &[text("encoding", "`binary`", "the only supported encoding"), only("timestamp_mapping.legacy", "true")];
 pub(crate) const CONFLUENT_OPTIONS: &[Declared] = &[
-    text("url", "required", "the schema registry; several with `,`"),
-    text("schema-registry.url", "none", "an older name of `url`"),
-    text("subject", "`TOPIC-value` or `TOPIC-key`", "under which a sink registers its schema"),
+    text("url", "required", "the schema registry's URL; separate several with `,`"),
+    text("schema-registry.url", "none", "legacy name of `url`"),
+    text("subject", "`TOPIC-value` or `TOPIC-key`", "the subject under which a sink registers its schema"),
     secret("basic-auth.user-info", "none", "`USER:PASSWORD`"),
     needless("basic-auth.credentials-source"),
 ];
@@ -42,7 +42,7 @@ impl AvroOptions {
     pub(crate) fn from_options(name: &str, options: &Options<'_>) -> Result<Self, ConnectorError> {
         if options.is_of("filesystem") {
             return Err(ConnectorError::invalid(format!(
-                "format '{name}' is for messages; Avro's files cannot be read or written"
+                "format '{name}' supports only messages; Avro files cannot be read or written"
             )));
         }
         if name == "avro" {

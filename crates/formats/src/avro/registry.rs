@@ -1,6 +1,7 @@
-//! Schemas by their numbers, from a Confluent schema registry.
+//! Confluent Schema Registry client: fetches schemas by id, and registers them.
 //!
-//! Invariant: what may pass is waited for, and then left to the restart strategy; what the registry says no to is told at once.
+//! Invariant: transient failures are retried, and then left to the restart strategy; a rejection is reported
+//! immediately.
 
 use std::fmt;
 use std::thread::sleep;
@@ -17,20 +18,20 @@ use super::schema::{Names, Schema, Written};
 use crate::codec::{Unreadable, shorten};
 use crate::options::Options;
 
-/// How long to wait before the registry is asked again. Whoever asks reads nothing meanwhile.
+/// Delays between retries. The caller reads nothing meanwhile.
 const PAUSES_MS: [u64; 6] = [100, 200, 500, 1000, 2000, 4000];
 
-/// How long a registry may take, and how long its answer may be.
+/// Timeout of a registry request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
-/// What it is asked in.
+/// The content type of requests.
 const KIND: &str = "application/vnd.schemaregistry.v1+json";
 
-/// What a registry calls a schema that it does not have, beside the status 404.
+/// The registry's error code for an unknown schema, sent with status 404.
 const UNKNOWN_SCHEMA: u64 = 40403;
 
-/// Schemas that one refers to, with those that they refer to.
+/// Maximum number of schemas that a schema references, transitively.
 const MAX_REFERENCES: usize = 200;
 
 #[derive(Clone)]
@@ -48,7 +49,7 @@ struct Server {
     name: String,
 }
 
-/// An answer that is not what was asked for.
+/// An error response from the registry.
 struct Refusal {
     server: String,
     status: u16,
@@ -60,7 +61,7 @@ struct Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { server, status, reason, .. } = self;
-        write!(f, "the schema registry at {server} says {status}: {reason}")
+        write!(f, "the schema registry at {server} returned {status}: {reason}")
     }
 }
 
@@ -68,7 +69,7 @@ impl Refusal {
     fn new(server: &str, status: u16, answer: &str) -> Self {
         let answer: Value = serde_json::from_str(answer).unwrap_or_else(|_| answer.trim().into());
         let text = |key| answer.get(key).and_then(Value::as_str);
-        let reason = text("message").or(answer.as_str()).unwrap_or("nothing more");
+        let reason = text("message").or(answer.as_str()).unwrap_or("no details");
         // Of an incompatible schema the message has the one before as well, whole.
         let reason = match reason.split_once("description:'") {
             Some((_, rest)) => rest.split("', ").next().unwrap_or(rest),
@@ -82,10 +83,11 @@ impl Refusal {
     /// The failure of a job that cannot go on with this answer.
     fn failure(&self) -> OperatorError {
         let advice = match self.status {
-            401 | 403 => "'avro-confluent.basic-auth.user-info' has to be a login that may do this",
+            401 | 403 => "'avro-confluent.basic-auth.user-info' must be credentials that permit this request",
             200 | 404 => "is 'avro-confluent.url' right?",
             409 => {
-                "the table's columns do not fit the schemas that the subject had before, by its compatibility setting"
+                "the table's columns are incompatible with the subject's earlier schemas, under its \
+                 compatibility setting"
             }
             _ => return OperatorError::fatal(self),
         };
@@ -135,7 +137,7 @@ impl Registry {
             let answer = match http.ask(method.clone(), path, KIND, body.unwrap_or_default().to_owned()) {
                 Ok(answer) => answer,
                 Err(error) => {
-                    failed = format!("the schema registry at {name} does not answer: {}", error.reason);
+                    failed = format!("no response from the schema registry at {name}: {}", error.reason);
                     continue;
                 }
             };
@@ -157,7 +159,7 @@ impl Registry {
             match self.ask_once(path, body) {
                 Ok(answer) => return Ok(answer),
                 Err(reason) if begun.elapsed() >= TIMEOUT => return Err(OperatorError::recoverable(reason)),
-                Err(reason) => tracing::warn!("{reason}; asking again"),
+                Err(reason) => tracing::warn!("{reason}; retrying"),
             }
             sleep(Duration::from_millis(pause));
         }
@@ -171,7 +173,7 @@ impl Registry {
             // A record may name whatever it likes. Other answers 404 are for a URL at which there is no registry.
             Err(Refusal { server, code: Some(UNKNOWN_SCHEMA), .. }) => {
                 return Err(Unreadable::Malformed(format!(
-                    "the schema registry at {server} has no schema {id}, which is that of the record"
+                    "the schema registry at {server} has no schema {id}, which the record refers to"
                 )));
             }
             Err(refusal) => return Err(Unreadable::Unavailable(refusal.failure())),
@@ -227,15 +229,17 @@ impl Registry {
             OperatorError::fatal(format!("cannot register the table's schema for `{subject}`: {reason}"))
         })?;
         let id = answer.get("id").and_then(Value::as_u64).and_then(|id| u32::try_from(id).ok());
-        id.ok_or_else(|| OperatorError::fatal("the schema registry gave the table's schema no number"))
+        id.ok_or_else(|| OperatorError::fatal("the schema registry returned no id for the table's schema"))
     }
 }
 
 /// The text of a schema in an answer.
 fn text(answer: &Value) -> Result<&str, String> {
     match answer.get("schemaType").and_then(Value::as_str) {
-        None | Some("AVRO") => answer.get("schema").and_then(Value::as_str).ok_or("it has no text".into()),
-        Some(other) => Err(format!("it is one of {other}, and not of Avro")),
+        None | Some("AVRO") => {
+            answer.get("schema").and_then(Value::as_str).ok_or("the response contains no schema".into())
+        }
+        Some(other) => Err(format!("its type is {other}, not Avro")),
     }
 }
 
@@ -326,7 +330,7 @@ mod tests {
         assert_eq!(both.schema(8).expect("a schema").root, Schema::Text);
         server.join().expect("all was asked");
         let away = registry(&format!("http://{closed}")).ask_once("/", None).map(|_| ()).expect_err("closed");
-        assert!(away.starts_with(&format!("the schema registry at {closed} does not answer: ")), "{away}");
+        assert!(away.starts_with(&format!("no response from the schema registry at {closed}: ")), "{away}");
     }
 
     #[test]
@@ -349,32 +353,32 @@ mod tests {
         let (registry, address, server) = answering(answers);
         let begin = format!("the schema registry at {address}");
         let unknown = malformed(registry.schema(7));
-        assert_eq!(unknown, format!("{begin} has no schema 7, which is that of the record"));
+        assert_eq!(unknown, format!("{begin} has no schema 7, which the record refers to"));
         let failure = || match registry.schema(7) {
             Err(Unreadable::Unavailable(error)) if !error.is_recoverable() => error.to_string(),
             other => panic!("{other:?}"),
         };
         assert_eq!(
             failure(),
-            format!("{begin} says 404: Could not find resource; is 'avro-confluent.url' right?")
+            format!("{begin} returned 404: Could not find resource; is 'avro-confluent.url' right?")
         );
-        let login = "'avro-confluent.basic-auth.user-info' has to be a login that may do this";
-        assert_eq!(failure(), format!("{begin} says 401: Unauthorized; {login}"));
+        let login = "'avro-confluent.basic-auth.user-info' must be credentials that permit this request";
+        assert_eq!(failure(), format!("{begin} returned 401: Unauthorized; {login}"));
         let refused = || registry.register("\"string\"").expect_err("refused");
         let begin = format!("cannot register the table's schema for `orders-value`: {begin}");
         assert_eq!(
             refused().to_string(),
             format!(
-                "{begin} says 409: The field 'extra' has no default value; the table's columns do not fit the schemas that the subject had \
-                 before, by its compatibility setting"
+                "{begin} returned 409: The field 'extra' has no default value; the table's columns are incompatible with the subject's earlier \
+                 schemas, under its compatibility setting"
             )
         );
         let invalid = refused();
         assert_eq!(
             (invalid.to_string(), invalid.is_recoverable()),
-            (format!("{begin} says 422: Invalid schema"), false)
+            (format!("{begin} returned 422: Invalid schema"), false)
         );
-        assert!(malformed(registry.schema(9)).ends_with("it is one of PROTOBUF, and not of Avro"));
+        assert!(malformed(registry.schema(9)).ends_with("its type is PROTOBUF, not Avro"));
         server.join().expect("all was asked");
     }
 

@@ -1,4 +1,4 @@
-//! Avro's schemas.
+//! Parses Avro schemas, and derives them from a table's columns.
 
 use std::collections::HashMap;
 
@@ -6,10 +6,10 @@ use serde_json::{Map, Value, json};
 use streamkeeper_types::ConnectorError;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
-/// Types within each other, at most.
+/// Maximum nesting depth of types.
 const MAX_DEPTH: usize = 64;
 
-/// A schema that records were written with.
+/// The writer schema of records, with its named types.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Written {
     pub(super) root: Schema,
@@ -17,7 +17,7 @@ pub(super) struct Written {
     pub(super) named: Vec<Schema>,
 }
 
-/// A type by which bytes are read.
+/// An Avro type.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Schema {
     Null,
@@ -40,7 +40,7 @@ pub(super) enum Schema {
     Named(usize),
 }
 
-/// The types that have names, in one schema or in several that refer to each other.
+/// The named types of one schema, or of several that reference each other.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     numbers: HashMap<String, usize>,
@@ -88,18 +88,18 @@ impl Schema {
 
     fn of_value(value: &Value, named: &mut Names, space: &str, depth: usize) -> Result<Self, String> {
         if depth > MAX_DEPTH {
-            return Err(format!("a schema has more than {MAX_DEPTH} types within each other"));
+            return Err(format!("a schema's types are nested more than {MAX_DEPTH} deep"));
         }
         match value {
             Value::String(name) => Self::simple(name)
                 .or_else(|| named.find(name, space))
-                .ok_or_else(|| format!("the schema has no type '{name}' before it is used")),
+                .ok_or_else(|| format!("the schema uses the type '{name}' before defining it")),
             Value::Array(branches) => {
                 let branches = branches.iter().map(|branch| Self::of_value(branch, named, space, depth + 1));
                 branches.collect::<Result<_, _>>().map(Self::Union)
             }
             Value::Object(object) => Self::of_object(object, named, space, depth),
-            other => Err(format!("{other} is no Avro type")),
+            other => Err(format!("{other} is not an Avro type")),
         }
     }
 
@@ -180,7 +180,7 @@ impl Schema {
         let field = |column: &Field| {
             let schema = Self::of_type(&column.data_type).ok_or_else(|| {
                 ConnectorError::invalid(format!(
-                    "column `{}`: Avro has no form for {}",
+                    "column `{}`: Avro does not support type {}",
                     column.name, column.data_type
                 ))
             })?;
@@ -275,7 +275,7 @@ mod tests {
             Schema::of_columns(&columns).map_err(|e| e.to_string())
         );
         assert_eq!(parsed("\"string\"").map(|written| written.root), Ok(Schema::Text));
-        assert_eq!(parsed("\"a.B\"").unwrap_err(), "the schema has no type 'a.B' before it is used");
+        assert_eq!(parsed("\"a.B\"").unwrap_err(), "the schema uses the type 'a.B' before defining it");
     }
 
     #[test]
@@ -290,6 +290,6 @@ mod tests {
         assert_eq!(written.resolve(&Schema::Named(0)), &written.root);
         assert_eq!((&fields[2].1, written.resolve(&fields[2].1)), (&Schema::Named(1), &fields[1].1));
         let unknown = text.replace("\"y.Kind\"", "\"Kind\"");
-        assert!(Written::parse(&unknown, Names::default()).unwrap_err().contains("no type 'Kind'"));
+        assert!(Written::parse(&unknown, Names::default()).unwrap_err().contains("the type 'Kind'"));
     }
 }

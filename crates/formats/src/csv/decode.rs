@@ -1,8 +1,8 @@
-//! CSV into columns, in one pass over the bytes.
+//! Decodes CSV into columns in a single pass.
 //!
-//! Numbers and timestamps of the usual form are parsed while their end is looked for; strings and skipped columns end
-//! where `memchr` finds the next special byte. Whatever else there is (quotes, escapes, null literals, blanks around
-//! numbers) takes the slow path of that one field.
+//! Numbers and timestamps in their usual form are parsed while scanning for the end of the field. Strings and
+//! skipped columns end at the next special byte that `memchr` finds. Anything else (quotes, escapes, null
+//! literals, whitespace around numbers) takes the slow path for that field only.
 
 use arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
@@ -49,7 +49,7 @@ pub struct CsvDecoder {
     doubts: Doubts,
 }
 
-/// Where in a file the next record is.
+/// The position of the next record in its file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
     /// Its first line was not looked at.
@@ -60,7 +60,7 @@ enum Place {
     Within,
 }
 
-/// What stands where a record may start, in a file with comments.
+/// What is found at a possible record start, in a file with comments.
 enum Lead {
     /// A record, behind blanks.
     Record(usize),
@@ -256,8 +256,8 @@ impl CsvDecoder {
             header::Found::None if bytes.trim_ascii().is_empty() => Ok(Some(bytes.len())),
             header::Found::None => {
                 let end = memchr::memchr2(b'\n', b'\r', bytes).unwrap_or(bytes.len());
-                let reason =
-                    "none of the first lines names the table's columns, as 'csv.columns-by-name' needs it";
+                let reason = "'csv.columns-by-name' requires a header, but none of the first lines names the \
+                     table's columns";
                 Err(RecordError { offset: 0, end, reason: reason.into() })
             }
         }
@@ -421,7 +421,8 @@ impl CsvDecoder {
                 let data_type = &fields[index].data_type;
                 doubts.add(doubt, start, end, || {
                     format!(
-                        "column `{name}`: '{}' is no {data_type} and becomes {becomes}, as in Flink",
+                        "column `{name}`: '{}' is not a valid {data_type} and becomes {becomes}, as \
+                         in Flink",
                         shorten(value)
                     )
                 });
@@ -482,7 +483,7 @@ impl Decoder for CsvDecoder {
                     }
                     if !self.doubts.known.contains(&Doubt::Ignored) {
                         let advice = self.advice(bytes, error.offset);
-                        let reason = || format!("{}{advice}; the record is left out", error.reason);
+                        let reason = || format!("{}{advice}; the record is skipped", error.reason);
                         self.doubts.add(Doubt::Ignored, error.offset, error.end, reason);
                     }
                     let rest = &bytes[error.end.min(bytes.len())..];

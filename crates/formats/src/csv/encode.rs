@@ -1,8 +1,8 @@
-//! Rows as CSV, quoted exactly where Jackson's generator quotes.
+//! Encodes rows as CSV, quoting exactly as Jackson's generator does.
 //!
-//! Jackson quotes a string that is longer than 24 characters without looking at it, and otherwise when it holds any
-//! character up to the greatest of delimiter, quote and line end (blanks and `+`, for the usual ones). Numbers,
-//! booleans and the null literal are never quoted.
+//! Jackson always quotes a string of more than 24 characters. It quotes a shorter one if it contains any
+//! character up to the greatest of delimiter, quote and line end (with the defaults, this includes spaces and
+//! `+`). Numbers, booleans and the null literal are never quoted.
 
 use arrow::array::{Array, RecordBatch};
 use streamkeeper_dataflow::OperatorResult;
@@ -18,7 +18,7 @@ use super::CsvOptions;
 use crate::cells::{Cells, Column};
 use crate::codec::Encoder;
 
-/// Longer strings, in UTF-16 units, are quoted unseen.
+/// Longer strings, in UTF-16 units, are always quoted.
 const MAX_QUOTE_CHECK: usize = 24;
 
 /// Encodes rows of a fixed list of columns.

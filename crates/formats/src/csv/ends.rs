@@ -1,10 +1,10 @@
-//! Where fields end: which of 64 bytes are a delimiter or part of a line end, told at once and remembered.
+//! Finds field ends with a cached bitmask of the delimiters and line ends in each 64-byte block.
 //!
-//! Fields are short, so that looking for each end by itself costs more than the looking.
+//! Fields are short, so starting a separate search for each would cost more than the search itself.
 
 use memchr::memchr3;
 
-/// Looks for ends in bytes that are read from front to back.
+/// Finds field ends in a buffer that is scanned from front to back.
 pub(super) struct Ends {
     specials: [u8; 3],
     /// Where the 64 bytes begin that `bits` tells about, the first in the lowest bit.
@@ -13,7 +13,7 @@ pub(super) struct Ends {
 }
 
 const BLOCK: usize = 64;
-/// So far behind all bytes that none is within a block of it.
+/// A sentinel offset so large that no byte is within a block of it.
 const NOWHERE: usize = usize::MAX / 2;
 
 impl Ends {

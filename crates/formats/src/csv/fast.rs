@@ -1,6 +1,7 @@
-//! Fields of the usual form, parsed while their end is looked for.
+//! The CSV fast path: parses fields in their usual form while scanning for their end.
 //!
-//! Invariant: what is appended here is what the slow path would append; in any doubt nothing is, and it decides.
+//! Invariant: it appends exactly what the slow path would. When in doubt it appends nothing, and the slow
+//! path decides.
 
 use streamkeeper_types::text::time::parse_date;
 
@@ -8,7 +9,7 @@ use super::CsvOptions;
 use super::ends::Ends;
 use crate::column::Column;
 
-/// What the fast path may do under the options of a table.
+/// The fast path's state, and what the table's options allow it to parse.
 pub(super) struct Fast {
     delimiter: u8,
     /// A field that begins with it is quoted.

@@ -1,4 +1,4 @@
-//! The header of a file whose columns are found by their names.
+//! Finds the header of a CSV file whose columns are matched by name.
 
 use std::collections::HashSet;
 
@@ -9,10 +9,10 @@ use super::CsvOptions;
 use super::scan::{Scan, scan_field};
 use super::units::is_row_of_units;
 
-/// The header is one of so many first records.
+/// The header must be among this many leading records.
 const RECORDS: usize = 100;
 
-/// So many lines with one text may be a title.
+/// Maximum number of single-value lines that may be a title.
 const TITLES: usize = 3;
 
 /// What the columns of a header are called, of which none is there twice: the second `a` becomes `a_1`. One without a name is called by its place.
@@ -76,7 +76,7 @@ pub(crate) fn count_titles<'a>(
     (titles, false)
 }
 
-/// What is found at the beginning of a file.
+/// The result of searching for a header.
 pub(super) enum Found {
     /// The names of the columns, and where the first row begins.
     Header(Vec<String>, usize),
@@ -85,7 +85,7 @@ pub(super) enum Found {
     None,
 }
 
-/// What is read of a record at a time.
+/// The result of reading one record.
 enum Read {
     /// Its fields, and where the next one begins.
     Record(Vec<Vec<u8>>, usize),

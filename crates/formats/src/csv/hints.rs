@@ -1,4 +1,5 @@
-//! What a malformed record looks like, to a person: a header, fields that are separated by another character, an empty line.
+//! Hints for CSV error messages: detects that a malformed record is probably a header, uses another
+//! delimiter, or is an empty line.
 
 use streamkeeper_types::schema::{Field, TypeKind};
 use streamkeeper_types::text::number::trim;
@@ -8,10 +9,10 @@ use super::scan::{Scan, scan_field};
 use super::values::push_value;
 use crate::column::Column;
 
-/// What skips a header.
+/// The hint on how to skip a header.
 pub(super) const SKIP_HEADER: &str = "'csv.ignore-first-line' = 'true' skips it";
 
-/// What may separate fields, as an option and as it is written there.
+/// Candidate delimiters, each with its spelling as an option value.
 const DELIMITERS: [(u8, &str); 4] = [(b',', ","), (b';', ";"), (b'\t', "\\t"), (b'|', "|")];
 
 /// The values of a record, as far as they can be told.
@@ -118,7 +119,9 @@ pub(super) fn advice(options: &CsvOptions, columns: &[Field], record: &[u8], is_
             format!(": it looks like a header ({SKIP_HEADER})")
         }
         None if !is_first && names_columns(columns, &own) => {
-            ": it looks like a header, and is not the first line of its file: remove it, and what stands before it".into()
+            ": it looks like a header, and is not the first line of its file: remove it and the \
+             lines before it"
+                .into()
         }
         None => String::new(),
     }

@@ -1,7 +1,7 @@
-//! `csv`: Flink's format, that is Jackson's reading and writing of RFC 4180.
+//! The `csv` format. Like Flink's, it follows Jackson's implementation of RFC 4180.
 //!
-//! A field is quoted when its first byte is the quote character; a quote inside an unquoted field stands for itself.
-//! A record ends with `\n`, `\r\n` or `\r`. A record with fewer fields than columns is an error, as is one with more.
+//! A field is quoted if its first byte is the quote character; a quote inside an unquoted field is literal. A
+//! record ends with `\n`, `\r\n` or `\r`. A record with fewer or more fields than columns is an error.
 mod decode;
 mod encode;
 mod ends;
@@ -36,7 +36,7 @@ pub(crate) use values::type_name;
 pub(crate) const OPTIONS: &[Declared] = &[
     text("field-delimiter", "`,`", ""),
     text("quote-character", "`\"`", ""),
-    flag("disable-quote-character", "false", "quotes are characters as others"),
+    flag("disable-quote-character", "false", "treats quotes as ordinary characters"),
     text("escape-character", "none", ""),
     text("null-literal", "none", "text that means NULL"),
     text("array-element-delimiter", "`;`", ""),
@@ -49,39 +49,38 @@ pub(crate) const OPTIONS: &[Declared] = &[
     flag(
         "columns-by-name",
         "false",
-        "finds the columns by the names in each file's header, wherever that stands. What a file or a line lacks is NULL. Lines above the header, \
-         empty ones, one of units below it, and totals and notes at the end are no rows. Columns called `column0`, `column1`, … need no header. For `filesystem` only; an addition to Flink",
+        "matches columns by the names in each file's header, wherever it is. Columns that a file or \
+         line lacks are NULL. Lines above the header, empty lines, a units line below the header, \
+         and totals and notes at the end are skipped. Columns called `column0`, `column1`, … need no \
+         header. For `filesystem` only; not in Flink",
     ),
-    flag(
-        "trim-blanks",
-        "false",
-        "blanks around a value are no part of it, nor those before a quote; an addition to Flink",
-    ),
+    flag("trim-blanks", "false", "trims whitespace around a value, and before a quote; not in Flink"),
     text(
         "decimal-separator",
         "none",
-        "`,` or `.`: numbers may have marks between thousands and signs of currencies, as in `1.234,50 €`; an addition to Flink",
+        "`,` or `.`: numbers may then have thousands separators and currency symbols, as in \
+         `1.234,50 €`; not in Flink",
     ),
     text(
         "decimal-separator.except",
         "none",
-        "columns whose numbers have the other one, with `;` between their names; an addition to Flink",
+        "columns that use the other decimal separator, separated by `;`; not in Flink",
     ),
     text(
         "date-order",
         "none",
-        "`DMY`, `MDY` or `YMD`: dates and times are read in any usual form, as `31.12.2025`, `12/31/25 1:30 PM` or \
-         `2025-12-31T10:00:00+01:00`; an addition to Flink",
+        "`DMY`, `MDY` or `YMD`: dates and times are then accepted in any common form, such as \
+         `31.12.2025`, `12/31/25 1:30 PM` or `2025-12-31T10:00:00+01:00`; not in Flink",
     ),
     text(
         "charset",
         "`UTF-8`",
-        "of files that are no Unicode, such as `windows-1252`. For `filesystem` only; an addition to Flink",
+        "encoding of non-Unicode files, such as `windows-1252`. For `filesystem` only; not in Flink",
     ),
     text(
         "sheet",
         "the first with a table",
-        "of a workbook (`.xlsx`, `.xls`, `.ods`), which is read as the CSV of one of its sheets; an addition to Flink",
+        "the sheet of a workbook (`.xlsx`, `.xls`, `.ods`) to read as CSV; not in Flink",
     ),
     flag("ignore-parse-errors", "false", ""),
     flag("write-bigdecimal-in-scientific-notation", "true", ""),

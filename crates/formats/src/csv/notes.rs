@@ -1,4 +1,4 @@
-//! What stands in a file beside its rows: empty lines, and totals and notes at its end.
+//! Detects the lines of a CSV file that are not data rows: empty lines, and totals and footnotes at its end.
 
 use streamkeeper_types::text::number::trim;
 
@@ -6,10 +6,10 @@ use super::CsvOptions;
 use super::scan::{Scan, scan_field};
 use super::sums::ends_with_totals;
 
-/// Totals and notes stand within so many bytes of a file's end.
+/// Totals and footnotes must be within this many bytes of the file's end.
 pub(crate) const TAIL_BYTES: usize = 64 << 10;
 
-/// What a row of totals calls itself, in small letters.
+/// Labels of a totals row, in lower case.
 const TOTALS: [&str; 22] = [
     "total",
     "totals",
@@ -52,7 +52,7 @@ pub(crate) fn is_blank(bytes: &[u8], delimiter: u8) -> Option<usize> {
     matches!(bytes.get(end), None | Some(b'\n' | b'\r')).then_some(end)
 }
 
-/// A record of a file's end.
+/// A record near the end of a file.
 struct Last {
     start: usize,
     end: usize,

@@ -1,9 +1,9 @@
-//! The records of a text without a table: as many fields as there are, taken apart as the decoder does.
+//! Splits CSV text into records without a schema, with any number of fields, in the same way as the decoder.
 
 use super::CsvOptions;
 use super::scan::{Scan, scan_field};
 
-/// Fields one after the other, and where they and their records end.
+/// Concatenated fields, with the end offsets of fields and records.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
     text: Vec<u8>,

@@ -1,10 +1,10 @@
-//! Where a field ends, whatever it holds: quotes, escapes, line ends.
+//! Finds the end of a CSV field, handling quotes, escapes and embedded line ends.
 
 use memchr::memchr3;
 
 use super::CsvOptions;
 
-/// How far a field or a record reaches.
+/// The end of a field or record, or the need for more input.
 pub(super) enum Scan {
     /// Up to the delimiter or line end at this position (or the end of the input).
     Field(usize),
@@ -61,7 +61,7 @@ pub(super) fn scan_field(
         }
     }
     if eof && i < bytes.len() {
-        return Err((bytes.len(), "an escape character ends the file".into()));
+        return Err((bytes.len(), "the file ends with an escape character".into()));
     }
     Ok((incomplete(eof), true))
 }
@@ -134,7 +134,7 @@ fn quoted_field(
             break;
         } else {
             let Some(next) = next else {
-                return Err((bytes.len(), "an escape character ends the file".into()));
+                return Err((bytes.len(), "the file ends with an escape character".into()));
             };
             scratch.push(unescape(next));
             i += 2;

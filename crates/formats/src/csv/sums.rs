@@ -1,4 +1,5 @@
-//! A row of totals that has no name: at the end of a file, with nothing where the rows above it are named.
+//! Detects an unlabelled totals row at the end of a CSV file: it is empty where the rows above have their
+//! labels.
 
 use streamkeeper_types::text::number::trim;
 use streamkeeper_types::text::written::number;

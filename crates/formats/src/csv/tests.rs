@@ -1,4 +1,4 @@
-//! What real Flink answers to the edges of CSV, for both directions.
+//! Tests CSV edge cases, reading and writing, against the results of real Flink.
 
 use arrow::array::RecordBatch;
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
@@ -186,11 +186,15 @@ fn doubts_are_kept_once() {
     assert_eq!(
         doubts(plain(), &[0, 1], "true,1\nyes,123\nno,456\n"),
         [
-            (Doubt::Boolean, 7, "column `a`: 'yes' is no BOOLEAN and becomes FALSE, as in Flink".into()),
+            (
+                Doubt::Boolean,
+                7,
+                "column `a`: 'yes' is not a valid BOOLEAN and becomes FALSE, as in Flink".into()
+            ),
             (
                 Doubt::Overflow,
                 7,
-                "column `b`: '123' is no DECIMAL(3, 1) and becomes NULL, as in Flink".into()
+                "column `b`: '123' is not a valid DECIMAL(3, 1) and becomes NULL, as in Flink".into()
             ),
         ]
     );

@@ -1,8 +1,8 @@
-//! A row that says in which units the columns below it are: `s;°C;hPa`, as measuring instruments and statistical offices write it.
+//! Detects a row of units such as `s;°C;hPa`, as written by measuring instruments and statistical offices.
 
 use streamkeeper_types::text::number::trim;
 
-/// What is counted and measured, without the letters that multiply it.
+/// Unit symbols, without prefixes.
 const SYMBOLS: &[&str] = &[
     "m", "g", "s", "A", "K", "l", "L", "t", "V", "W", "J", "N", "Pa", "Hz", "C", "Wh", "VA", "VAr", "var",
     "bar", "bit", "Byte", "Ohm", "Ω", "lx", "lm", "cd", "mol", "rad", "sr", "eV", "Bq", "Gy", "Sv", "cal",

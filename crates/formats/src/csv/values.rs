@@ -1,4 +1,4 @@
-//! The value of a field, appended to its column.
+//! Parses a CSV field and appends the value to its column.
 
 use streamkeeper_text::base64;
 use streamkeeper_types::text::number::trim;
@@ -60,7 +60,7 @@ pub(super) fn misread(column: &Column, value: &[u8]) -> Option<(Doubt, &'static 
                 && [b"29", b"30", b"31"].iter().any(|day| value.ends_with(*day)) =>
         {
             let (_, _, day) = civil_from_days(i64::from(*days.values.last()?));
-            (day < 29).then_some((Doubt::Day, "one of the next month"))
+            (day < 29).then_some((Doubt::Day, "a day of the next month"))
         }
         _ => None,
     }

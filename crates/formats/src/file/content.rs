@@ -4,7 +4,7 @@ use streamkeeper_text::Charset;
 
 use super::workbook::SheetName;
 
-/// What a format reads of a file.
+/// How a format reads a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     /// Characters. If they are no Unicode, they are in this encoding.

@@ -1,7 +1,7 @@
-//! Which files a `path` stands for: a file, a directory (with all below it) or a glob; here or in S3.
+//! Lists the files that a `path` refers to: a file, a directory (recursively) or a glob, locally or in S3.
 //!
-//! As in Flink, files and directories whose names begin with `.` or `_` are hidden: nothing of an unfinished output
-//! is ever read.
+//! As in Flink, files and directories whose names start with `.` or `_` are hidden, so uncommitted output is
+//! never read.
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -139,7 +139,7 @@ fn is_hidden(name: &str) -> bool {
     name.starts_with(['.', '_'])
 }
 
-/// More files of a directory are not counted.
+/// Counting the files of a directory stops at this number.
 pub const MAX_COUNTED: usize = 10_000;
 
 /// How many files of a directory are not hidden, and the name of one; `None`: there is none.

@@ -1,7 +1,7 @@
-//! The text of a file: decompressed, in UTF-8, from any position on.
+//! Opens a file as decompressed UTF-8 text, starting at any position.
 //!
-//! Invariant: a position counts the bytes that the text has in a plain file of UTF-8, a byte order mark included. So it is one in such a
-//! file, where reading on is a seek; any other file is read from its start.
+//! Invariant: a position is the byte offset that the text would have in an uncompressed UTF-8 file, including
+//! a byte order mark. So resuming in such a file is a seek; any other file is read from its start.
 
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read, SeekFrom};
 use std::path::Path;
@@ -19,10 +19,10 @@ use super::workbook::is_workbook;
 use super::{pipe, workbook, zip};
 use crate::file::content::Content;
 
-/// So much of a pipe is looked at.
+/// The number of bytes sampled from a pipe.
 pub(crate) const PIPE_BYTES: usize = 2 << 20;
 
-/// How the bytes of a file are stored, by its name.
+/// A file's compression, derived from its extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
     None,
@@ -70,8 +70,8 @@ pub struct Input {
 pub fn open(path: &Path, position: u64, content: Content) -> OperatorResult<Input> {
     open_lines_at(path, position, content).map_err(|e| match e.kind() {
         ErrorKind::UnexpectedEof if position > 0 => OperatorError::fatal(format!(
-            "{} is shorter than the {position} bytes that had been read of it when the checkpoint was taken: it was replaced or cut; start \
-             without the checkpoint to read it anew",
+            "{} is shorter than the {position} bytes that had been read when the checkpoint was \
+             taken: it was replaced or truncated; start without the checkpoint to read it again",
             path.display()
         )),
         _ => OperatorError::io(format!("cannot read {}", path.display()), &e),
@@ -132,7 +132,7 @@ pub(crate) fn last_bytes(file: &InputFile, most: usize, charset: Charset) -> Vec
     text
 }
 
-/// A file's bytes, without its compression.
+/// A file's decompressed bytes.
 enum Stored {
     /// They can be read from any position.
     Plain(Box<dyn Reading>),
@@ -260,7 +260,7 @@ fn check_text(start: &[u8]) -> io::Result<()> {
     Err(io::Error::new(ErrorKind::InvalidData, what))
 }
 
-/// All members of a gzip file, one after the other. Zeros may follow each, as disks and tapes fill up files with them.
+/// Reads all members of a gzip file in sequence. Each may be followed by zero padding, as on disks and tapes.
 struct Gunzip<R> {
     /// `None` at the end.
     member: Option<GzDecoder<R>>,

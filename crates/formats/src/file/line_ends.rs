@@ -1,10 +1,11 @@
-//! Lines that end with CR alone, as old Macs, devices and serial consoles write them.
+//! Converts CR-only line endings, as written by old Macs, devices and serial consoles, to LF.
 //!
-//! Invariants: a byte is replaced by one byte, so positions stay. A text that begins with lines of LF keeps each CR: there it is that of a progress bar.
+//! Invariants: one byte replaces one byte, so positions do not change. A text that starts with LF line
+//! endings keeps every CR, which then belongs to a progress bar.
 
 use std::io::{self, Read};
 
-/// So much of a file tells how its lines end.
+/// The number of bytes sampled to detect a file's line endings.
 pub(super) const TELLING_BYTES: u64 = 64 << 10;
 
 /// Whether the lines of a text that begins so end with CR; `None`: it has no end of a line yet.
@@ -16,7 +17,7 @@ pub(super) fn is_cr(start: &[u8]) -> Option<bool> {
     memchr::memchr(b'\r', start.split_last()?.1).map(|_| true)
 }
 
-/// A text whose lines end with LF.
+/// A reader that normalizes line endings to LF.
 pub(super) struct LineFeeds<R> {
     pub(super) text: R,
     /// As [`is_cr`]. Of what can be read only once, the first lines that come tell it.

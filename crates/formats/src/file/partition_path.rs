@@ -1,6 +1,6 @@
 //! Partition values in directory names, escaped as in Flink and Hive: `city=Rome`.
 
-/// Flink's name for a partition of rows without a value.
+/// Flink's name for the partition of rows with a NULL value.
 pub const DEFAULT_PARTITION: &str = "__DEFAULT_PARTITION__";
 
 /// Bytes that a file system or a reader of paths could take for something else are written as `%3A`.

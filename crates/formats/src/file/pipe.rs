@@ -1,8 +1,8 @@
-//! A file that can be read only once and gives its text when it likes: a named pipe, standard input, a terminal.
+//! Reads non-seekable input that may block: a named pipe, standard input or a terminal.
 //!
-//! A thread waits for it, so that the task goes on taking checkpoints. Nobody can go back in such a file: it is read in a job's first attempt
-//! alone. What was read of it to find its columns is kept for the job that reads it; of one that had ended by then that is all, for any number
-//! of jobs.
+//! A background thread does the reading, so that the task can keep taking checkpoints. Such input cannot be
+//! replayed, so it is read only in a job's first attempt. The prefix consumed for schema inference is
+//! buffered for the job. If the input ended within that prefix, any number of jobs can read it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,10 +19,10 @@ use super::input;
 use crate::file::content::Content;
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Whoever is slower than this is not waited for: his first lines say what the columns are.
+/// How long schema inference waits for more input before it uses the lines that it has.
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// The beginnings that were read, by the paths of the pipes.
+/// The prefixes read so far, by pipe path.
 static BEGUN: Mutex<BTreeMap<PathBuf, Begun>> = Mutex::new(BTreeMap::new());
 
 struct Begun {
@@ -96,7 +96,7 @@ pub(crate) fn begin(path: &Path, most: usize) -> io::Result<(Vec<u8>, bool)> {
 }
 
 fn read_before() -> io::Error {
-    io::Error::other("it is a pipe, and was read before: write its text to a file to read it twice")
+    io::Error::other("it is a pipe that has already been read: write its content to a file to read it twice")
 }
 
 /// All of a pipe, with what was read of it already.
@@ -127,7 +127,7 @@ pub(super) fn spooled(path: &Path) -> io::Result<File> {
     }
     let place = std::env::temp_dir();
     let failed = |e: io::Error| {
-        io::Error::new(e.kind(), format!("it is a pipe, and is kept in {} to be read: {e}", place.display()))
+        io::Error::new(e.kind(), format!("it is a pipe, and cannot be spooled to {}: {e}", place.display()))
     };
     let mut file = tempfile::tempfile().map_err(failed)?;
     io::copy(&mut open(path)?, &mut file).map_err(failed)?;
@@ -135,7 +135,7 @@ pub(super) fn spooled(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// What a thread reads.
+/// Reads the chunks that a background thread receives.
 struct Following {
     chunks: Receiver<io::Result<Vec<u8>>>,
     chunk: Cursor<Vec<u8>>,
@@ -159,7 +159,7 @@ impl Read for Following {
     }
 }
 
-/// Text that a thread has read.
+/// The text that a background thread has read from a pipe.
 pub struct Pipe {
     chunks: Receiver<Result<Vec<u8>, OperatorError>>,
     chunk: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Any part of a file: for formats that do not read it from its beginning to its end.
+//! Random access to a file, for formats that are not read sequentially.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use streamkeeper_files::object::Parts;
 
 use super::pipe;
 
-/// An open file.
+/// A file that is open for range reads.
 #[derive(Debug)]
 pub(crate) struct Ranges {
     pub(crate) path: PathBuf,

@@ -1,7 +1,8 @@
-//! ZIP archives, as public data sets are published: of one file, or of several, which have paths below that of the archive.
+//! Reads ZIP archives, in which public data sets are often published. An archive holds one file, or several
+//! that are addressed by paths below the archive's.
 //!
-//! The directory at the archive's end says where the file is; what stands before the file itself may lack its size. Archives over 4 GiB
-//! have a second directory record (ZIP64).
+//! Files are located through the central directory, because a local header may lack the size. Archives over 4
+//! GiB have a second directory record (ZIP64).
 
 use std::io::{self, BufReader, ErrorKind, Read, SeekFrom};
 use std::path::{Component, Path, PathBuf};
@@ -11,9 +12,9 @@ use streamkeeper_files::object::{self, Reading};
 
 /// The record that ends an archive has 22 bytes and a comment of up to 64 KiB.
 const MAX_END_BYTES: u64 = 22 + (64 << 10);
-/// A longer directory is one of too many files.
+/// Maximum size of the central directory. A larger one has too many files.
 const MAX_DIRECTORY_BYTES: u64 = 1 << 20;
-/// Stands in 32 bits for what does not fit.
+/// The placeholder in a 32-bit field whose value is in the ZIP64 record.
 const ELSEWHERE: u64 = 0xffff_ffff;
 
 struct Member {
@@ -30,7 +31,7 @@ fn refused(what: impl Into<String>) -> io::Error {
 }
 
 fn number(bytes: &[u8], at: usize, length: usize) -> io::Result<u64> {
-    let bytes = bytes.get(at..at + length).ok_or_else(|| refused("the ZIP archive is damaged"))?;
+    let bytes = bytes.get(at..at + length).ok_or_else(|| refused("the ZIP archive is corrupt"))?;
     Ok(bytes.iter().rev().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
 }
 
@@ -90,7 +91,7 @@ pub(super) fn open(mut file: Box<dyn Reading>, path: &Path) -> io::Result<Box<dy
     let Some(member) = members.pop() else { return Err(refused("the ZIP archive holds no such file")) };
     if let Some(other) = members.last() {
         return Err(refused(format!(
-            "the ZIP archive holds {} files, such as {} and {}: let 'path' be one of them, as in '{}/{}'",
+            "the ZIP archive holds {} files, such as {} and {}: set 'path' to one of them, as in '{}/{}'",
             members.len() + 1,
             other.name,
             member.name,
@@ -124,7 +125,7 @@ fn members(file: &mut dyn Reading) -> io::Result<Vec<Member>> {
     let tail_start = length.saturating_sub(MAX_END_BYTES);
     let tail = read_at(file, tail_start, MAX_END_BYTES)?;
     let end = memchr::memmem::rfind(&tail, b"PK\x05\x06")
-        .ok_or_else(|| refused("it is no whole ZIP archive: its end is missing"))?;
+        .ok_or_else(|| refused("the ZIP archive is incomplete: its end record is missing"))?;
     let (mut bytes, mut offset) = (number(&tail, end + 12, 4)?, number(&tail, end + 16, 4)?);
     if let Some(locator) = end.checked_sub(20).filter(|at| tail[*at..].starts_with(b"PK\x06\x07")) {
         let record = read_at(file, number(&tail, locator + 8, 8)?, 56)?;
@@ -132,7 +133,7 @@ fn members(file: &mut dyn Reading) -> io::Result<Vec<Member>> {
     }
     if bytes > MAX_DIRECTORY_BYTES {
         return Err(refused(
-            "the ZIP archive holds thousands of files: unpack it, and let 'path' be their directory",
+            "the ZIP archive holds thousands of files: unpack it, and set 'path' to their directory",
         ));
     }
     let directory = read_at(file, offset, bytes)?;
@@ -175,7 +176,7 @@ fn sizes(entry: &[u8], mut extra: &[u8]) -> io::Result<(u64, u64)> {
     Ok((values[1], values[2]))
 }
 
-/// A file whose checksum is compared at its end.
+/// A reader that verifies the checksum at the end of the file.
 struct Checked {
     bytes: Box<dyn Read + Send>,
     sum: crc32fast::Hasher,
@@ -187,7 +188,7 @@ impl Read for Checked {
         let read = self.bytes.read(into)?;
         self.sum.update(&into[..read]);
         if read == 0 && !into.is_empty() && self.sum.clone().finalize() != self.expected {
-            return Err(refused("the file in the ZIP archive is damaged: its checksum is another one"));
+            return Err(refused("the file in the ZIP archive is corrupt: checksum mismatch"));
         }
         Ok(read)
     }

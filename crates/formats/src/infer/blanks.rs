@@ -1,10 +1,12 @@
-//! Blanks that nobody sees: those around a text, and those that do not break, which come with text from web pages and look like others.
+//! Detects invisible whitespace during schema inference: spaces around a value, and non-breaking spaces,
+//! which come with text from web pages.
 //!
-//! They are read as they are, since a text is never changed. But whoever groups or joins by it must know why two equal names differ.
+//! Values are never modified. The user gets a hint instead, which explains why two equal-looking names differ
+//! in a GROUP BY or join.
 
 use super::Sample;
 
-/// So many characters are quoted on each side.
+/// The number of characters quoted on each side.
 const QUOTED: usize = 20;
 
 /// Tells of a value of a column of texts, if it has blanks around it.
@@ -12,7 +14,10 @@ pub(super) fn around(column: &str, value: &[u8]) -> Option<String> {
     let has_some = !value.trim_ascii().is_empty() && value.trim_ascii().len() < value.len();
     has_some.then(|| {
         let value = crate::codec::shorten(value);
-        format!("'{value}' in `{column}` has blanks around it: /*+ OPTIONS('csv.trim-blanks' = 'true') */ leaves them out")
+        format!(
+            "'{value}' in `{column}` has leading or trailing whitespace: /*+ OPTIONS('csv.trim-blanks' = \
+         'true') */ trims it"
+        )
     })
 }
 
@@ -28,12 +33,13 @@ pub(super) fn remark(samples: &[Sample]) -> Option<String> {
             let is_end = |c: char| !c.is_alphanumeric() && c != '.';
             let (before, behind) = (before.rsplit(is_end).next()?, behind.split(is_end).next()?);
             let code = u32::from(blank);
-            (before.starts_with(char::is_alphabetic) && !behind.starts_with(|c: char| c.is_ascii_digit())).then(|| {
-                format!(
-                    "'{before} {behind}' has a blank that does not break (U+{code:04X}), and is not equal to the same with a usual one: \
-                     REPLACE(…, U&'\\{code:04X}', ' ') makes it so"
-                )
-            })
+            (before.starts_with(char::is_alphabetic) && !behind.starts_with(|c: char| c.is_ascii_digit()))
+                .then(|| {
+                    format!(
+                        "'{before} {behind}' has a non-breaking space (U+{code:04X}), and does not equal \
+                     the same text with a normal space: REPLACE(…, U&'\\{code:04X}', ' ') fixes that"
+                    )
+                })
         })
     };
     samples.iter().find_map(|sample| {

@@ -1,4 +1,4 @@
-//! Columns of JSON records: one a line, or each over any number of lines.
+//! Infers the schema of JSON records, either one per line or spanning several lines.
 
 use streamkeeper_types::text::time::TimestampFormat;
 
@@ -23,7 +23,7 @@ pub(super) fn infer(samples: &[Sample]) -> Result<Inferred, String> {
     let mut columns = records.columns(times).ok_or("its records have more than 1,000 different names")?;
     columns.retain(|column| !column.name.is_empty());
     if columns.is_empty() {
-        return Err("there is no record with a field in the first bytes that are looked at".into());
+        return Err("the sample contains no record with a field".into());
     }
     let mut options = vec![("format", "json".to_owned())];
     let times = match times {
@@ -47,7 +47,7 @@ fn lines(samples: &[Sample], records: &mut Shape) -> Result<(), String> {
             if lines.peek().is_none() && !sample.whole {
                 // It is cut off. If it is all there is, the records stand on one line.
                 if at == 0 {
-                    return Err("its first line is longer than what is looked at".into());
+                    return Err("its first line is longer than the sample".into());
                 }
                 break;
             }

@@ -1,4 +1,4 @@
-//! Logs, which are text: what divides their lines by chance is no delimiter.
+//! Recognizes log files, so that incidental punctuation in their lines is not mistaken for a CSV delimiter.
 
 use std::sync::LazyLock;
 
@@ -6,10 +6,10 @@ use regex::bytes::Regex;
 
 use super::Sample;
 
-/// So many lines tell what a file is.
+/// The number of lines sampled to classify a file.
 const LINES: usize = 50;
 
-/// How lines of web servers, of syslog, and of most programs begin: with a time, and something behind it.
+/// Matches the start of web server, syslog and typical application log lines: a timestamp followed by text.
 static LINE: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let forms = [
         r"[^\[]* \[\d{1,2}/[A-Z][a-z]{2}/\d{4}:",
@@ -39,7 +39,7 @@ pub(super) fn remark(sample: &Sample) -> Option<String> {
         true if line.first().is_some_and(u8::is_ascii_alphabetic) => "syslog",
         _ => return None,
     };
-    Some(format!("/*+ OPTIONS('format' = '{form}') */ gives its parts as columns"))
+    Some(format!("/*+ OPTIONS('format' = '{form}') */ splits it into columns"))
 }
 
 #[cfg(test)]

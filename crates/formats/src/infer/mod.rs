@@ -1,10 +1,10 @@
-//! Files as a table without a definition: format, options and columns are found in their first bytes.
+//! Schema inference: derives the format, options and columns of undeclared files from their first bytes.
 //!
-//! - `csv`, `json`, `log`: what the text says; `self_described`: what Parquet and Arrow files say themselves; `partitions`: what their directories say;
-//!   `blanks`: those that only look like others
+//! - `csv`, `json`, `log`: text formats; `self_described`: Parquet and Arrow files; `partitions`: partition
+//!   directories; `blanks`: invisible whitespace
 //!
-//! Invariant: the table is an ordinary one of the `filesystem` connector. A later record that does not fit its columns is an error, never
-//! another value.
+//! Invariant: the result is an ordinary `filesystem` table. A later record that does not match its columns is
+//! an error, never a silently different value.
 
 mod blanks;
 mod csv;
@@ -27,15 +27,15 @@ use crate::file::input::{PIPE_BYTES, first_bytes, last_bytes};
 use crate::file::workbook;
 use crate::options::Options;
 
-/// What is looked at of the first file, and of each further one.
+/// The sample size of the first file. The next constant is that of each further file.
 const FIRST_BYTES: usize = PIPE_BYTES;
 const FURTHER_BYTES: usize = 64 << 10;
-/// More files are taken to be like these.
+/// The number of files sampled. The others are assumed to match.
 const FILES: usize = 64;
-/// So many columns are named in a line for people.
+/// Maximum number of columns listed in the human-readable summary.
 const TOLD_COLUMNS: usize = 12;
 
-/// What was found out about files.
+/// The result of schema inference.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InferredTable {
     /// The options of a table of the `filesystem` connector.
@@ -58,7 +58,7 @@ struct Sample {
     tail: Vec<u8>,
 }
 
-/// What somebody has said of the files already, as options of a table.
+/// The table options that the user has already specified.
 #[derive(Default)]
 struct Given {
     options: BTreeMap<String, String>,
@@ -88,7 +88,7 @@ impl Given {
     }
 }
 
-/// What its text says.
+/// The format, options and columns inferred from text.
 struct Inferred {
     /// The format's name for a person.
     format: String,
@@ -122,7 +122,7 @@ pub fn infer_table(
     };
     let mut inferred = inferred.map_err(|reason| {
         ConnectorError::invalid(format!(
-            "The columns of '{path}' cannot be told from its text: {reason}. CREATE TABLE declares them"
+            "The columns of '{path}' cannot be inferred: {reason}. Declare them with CREATE TABLE"
         ))
     })?;
     let partitions = inferred.add_partitions(&files, &place);
@@ -165,7 +165,7 @@ impl Inferred {
         self.format = format!("the sheet '{}'{rest}", sheet.name);
         if !sheet.others.is_empty() {
             let others = sheet.others.join("', '");
-            self.remarks.push(format!("/*+ OPTIONS('csv.sheet' = '…') */ reads another one: '{others}'"));
+            self.remarks.push(format!("/*+ OPTIONS('csv.sheet' = '…') */ reads another sheet: '{others}'"));
         }
     }
 
@@ -230,7 +230,7 @@ enum Layout {
 }
 
 fn infer(samples: &[Sample], given: &Given) -> Result<Inferred, String> {
-    let Some(first) = samples.first() else { return Err("there is nothing in it".into()) };
+    let Some(first) = samples.first() else { return Err("it is empty".into()) };
     let layout = match given.value("format") {
         Some("csv") => Layout::Csv(None),
         Some("json") => Layout::Json,
@@ -243,7 +243,7 @@ fn infer(samples: &[Sample], given: &Given) -> Result<Inferred, String> {
                 remarks: Vec::new(),
             });
         }
-        Some(other) => return Err(format!("format '{other}' does not say what the columns are")),
+        Some(other) => return Err(format!("columns cannot be inferred for format '{other}'")),
         None if given.csv.is_some() => Layout::Csv(None),
         None => layout(first)?,
     };
@@ -254,7 +254,8 @@ fn infer(samples: &[Sample], given: &Given) -> Result<Inferred, String> {
         let found = self::layout(other)?;
         if found != layout && (found == Layout::Json || layout == Layout::Json) {
             return Err(format!(
-                "{} and {} are of different formats; a pattern names those of one, such as 'logs/*.json'",
+                "{} and {} are of different formats; select one format with a pattern, such as \
+                 'logs/*.json'",
                 first.name, other.name
             ));
         }
@@ -280,7 +281,7 @@ fn layout(sample: &Sample) -> Result<Layout, String> {
     let name = sample.name.to_ascii_lowercase();
     let name = [".gz", ".gzip", ".zip"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
     if sample.bytes.contains(&0) {
-        return Err(format!("{} is no text", sample.name));
+        return Err(format!("{} is not a text file", sample.name));
     }
     let begins = sample.bytes.iter().find(|byte| !byte.is_ascii_whitespace());
     Ok(match name.rsplit_once('.').map_or("", |(_, extension)| extension) {

@@ -1,4 +1,4 @@
-//! Columns that stand in the names of directories: `year=2025/city=Rome`.
+//! Infers partition columns from directory names: `year=2025/city=Rome`.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Columns of Parquet and Arrow files, which name them themselves.
+//! Reads the schema of Parquet and Arrow files, which are self-describing.
 
 use streamkeeper_types::schema::Field;
 
@@ -7,7 +7,7 @@ use crate::file::files::InputFile;
 use crate::file::input;
 use crate::{ipc, parquet};
 
-/// Files that name their columns.
+/// A self-describing file format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Parquet,
@@ -55,12 +55,12 @@ pub(super) fn infer(kind: Kind, files: &[InputFile]) -> Result<Inferred, String>
     }
     if columns.is_empty() {
         return Err(match left_out.first() {
-            Some(column) => format!("there is only `{column}`, of a type that SQL does not have"),
+            Some(column) => format!("the only column, `{column}`, has no SQL type"),
             None => "there are no columns".to_owned(),
         });
     }
     if let Some(column) = left_out.first() {
-        tracing::warn!("column `{column}` is left out: it is of a type that SQL does not have");
+        tracing::warn!("column `{column}` is skipped: it has no SQL type");
     }
     let (name, format) = match kind {
         Kind::Parquet => ("Parquet", "parquet"),

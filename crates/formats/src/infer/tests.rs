@@ -71,7 +71,7 @@ fn csv_files_as_people_save_them() {
         ("one column.csv", "n\n1\n2\n", "format=csv ignore-first-line=true | n BIGINT"),
         ("DATA.CSV.GZ", "n,m\n1,2\n", "format=csv ignore-first-line=true | n BIGINT, m BIGINT"),
         ("app.log", "started, at last\nwhat now\n", "format=raw | line STRING"),
-        ("empty.csv", "", "error: its first record is longer than what is looked at"),
+        ("empty.csv", "", "error: its first record is longer than the sample"),
     ] {
         assert_eq!(told(&[(name, text)]), expected, "{name}");
     }
@@ -222,9 +222,15 @@ fn numbers_against_the_way_of_their_file_are_read_in_their_own_or_told() {
 #[test]
 fn blanks_that_nobody_sees_stay_and_are_told() {
     let (rows, remarks) = read("name;n\nUlm;1\nUlm ;2\n");
-    assert!(rows == "[Ulm, 1][Ulm , 2]" && remarks.starts_with("'Ulm ' in `name` has blanks"), "{remarks}");
+    assert!(
+        rows == "[Ulm, 1][Ulm , 2]" && remarks.starts_with("'Ulm ' in `name` has leading or trailing"),
+        "{remarks}"
+    );
     let (rows, remarks) = read("name;n\nNew\u{a0}York;1\n");
-    assert!(rows == "[New\u{a0}York, 1]" && remarks.starts_with("'New York' has a blank"), "{remarks}");
+    assert!(
+        rows == "[New\u{a0}York, 1]" && remarks.starts_with("'New York' has a non-breaking space"),
+        "{remarks}"
+    );
     assert_eq!(read("a;b;c\n1\u{a0}234,5;5,5\u{a0}€;EUR\u{a0}5\n").1, "");
 }
 
@@ -263,7 +269,7 @@ fn files_of_one_table_have_one_form() {
     assert!(other.contains("2.csv does not begin with the same"), "{other}");
     let mixed = told(&[header, ("2.json", "{\"a\": 1}\n")]);
     assert!(mixed.contains("1.csv and 2.json are of different formats"), "{mixed}");
-    assert!(told(&[("a.bin", "a\0")]).contains("a.bin is no text"));
+    assert!(told(&[("a.bin", "a\0")]).contains("a.bin is not a text file"));
 }
 
 #[test]

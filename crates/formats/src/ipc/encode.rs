@@ -1,4 +1,4 @@
-//! Rows as a file or a stream.
+//! Encodes rows as an Arrow IPC file or stream.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use streamkeeper_types::schema::{Field, TypeKind};
 
 use crate::print::spelled;
 
-/// What rows are written as.
+/// The Arrow IPC variant to write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IpcForm {
     /// What can be read from any batch on, by its footer.
@@ -23,7 +23,7 @@ pub(crate) enum IpcForm {
     Changes,
 }
 
-/// In the schema's metadata, the name of the column with the rows' kinds.
+/// The schema metadata key that names the row kind column.
 const CHANGES_KEY: &str = "streamkeeper.changes";
 const CHANGES_COLUMN: &str = "op";
 

@@ -1,6 +1,6 @@
-//! The rows of a file, or of a stream that was written to one, from its beginning on.
+//! Reads an Arrow IPC file, or a stream saved to a file, sequentially.
 //!
-//! Invariant: no length in a file is believed before it was compared with the bytes that are there.
+//! Invariant: every length in the file is validated against the available bytes before it is used.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,24 +22,25 @@ use crate::codec::BATCH_ROWS;
 use crate::file::ranges::Ranges;
 use crate::parquet::{held, sql_type};
 
-/// A file begins and ends with it; a stream does not.
+/// The magic bytes at both ends of a file. A stream has none.
 const MAGIC: &[u8; 6] = b"ARROW1";
-/// What a stream begins with, and each of its messages.
+/// The continuation marker at the start of a stream and of each message.
 const CONTINUATION: [u8; 4] = [0xff; 4];
-/// The marker, and the length of what describes the message.
+/// The size of the marker and the metadata length.
 const PREFIX_BYTES: u64 = 8;
-/// What a file has in front of its first message, and behind its footer: that one's length, and the magic.
+/// The size of a file's leading magic. The next constant is the size of the footer length and the trailing
+/// magic.
 const HEAD_BYTES: u64 = 8;
 const TAIL_BYTES: u64 = 10;
 const MAX_PADDING: u64 = 128;
-/// A record batch is read whole.
+/// Maximum size of a record batch, which is read whole.
 const MAX_MESSAGE_BYTES: u64 = 2 << 30;
-/// LZ4 makes no more bytes of one.
+/// LZ4's maximum compression ratio.
 const MOST_COMPRESSED: i64 = 255;
-/// Not all types need bytes for their rows.
+/// Maximum rows per batch. The file size is no bound, because some types need no bytes per row.
 const MAX_ROWS: i64 = 1 << 31;
 
-/// Why the next record batch cannot be had.
+/// An error while reading the next record batch.
 enum Trouble {
     Read(std::io::Error),
     Damaged(String),
@@ -79,7 +80,7 @@ impl Messages {
         if end >= HEAD_BYTES + TAIL_BYTES && ranges.read(0, MAGIC.len())? == MAGIC {
             let tail = ranges.read(end - TAIL_BYTES, TAIL_BYTES as usize)?;
             let Some((length, _)) = tail.split_first_chunk::<4>().filter(|(_, magic)| magic == MAGIC) else {
-                return damaged("it does not end as an Arrow file: it is cut, or still being written");
+                return damaged("the Arrow footer is missing: the file is truncated, or still being written");
             };
             let footer = u64::from(u32::from_le_bytes(*length));
             end = end.saturating_sub(TAIL_BYTES + footer);
@@ -109,7 +110,7 @@ impl Messages {
         let (marker, length) = prefix.split_at(4);
         let length = u64::from(length.iter().rev().fold(0, |length, byte| length << 8 | u32::from(*byte)));
         if marker != CONTINUATION {
-            return damaged("a message does not begin as one");
+            return damaged("a message lacks the continuation marker");
         }
         if length == 0 {
             self.at = self.end;
@@ -119,7 +120,9 @@ impl Messages {
             return damaged("it ends within a message");
         }
         let metadata = self.ranges.read(self.at + PREFIX_BYTES, length as usize)?;
-        let Ok(message) = root_as_message(&metadata) else { return damaged("a message has no description") };
+        let Ok(message) = root_as_message(&metadata) else {
+            return damaged("a message has invalid metadata");
+        };
         let body = u64::try_from(message.bodyLength()).unwrap_or(u64::MAX);
         if body > left - PREFIX_BYTES - length {
             return damaged("it ends within a message");
@@ -131,7 +134,7 @@ impl Messages {
         self.at += PREFIX_BYTES + length + body;
         // Of a damaged column, Arrow's reader asserts some of what it needs. Nothing is read after an error.
         catch_unwind(AssertUnwindSafe(|| self.take(message, &Buffer::from_vec(bytes))))
-            .unwrap_or_else(|_| damaged("a column cannot be as it says"))
+            .unwrap_or_else(|_| damaged("a column is inconsistent with its metadata"))
     }
 
     fn take(&mut self, message: Message<'_>, body: &Buffer) -> Result<Option<RecordBatch>, Trouble> {
@@ -165,18 +168,20 @@ fn check(header: Header<'_>, body: &[u8]) -> Result<(), Trouble> {
     }
     let rows = |rows: i64| (0..=MAX_ROWS).contains(&rows);
     if !rows(header.length()) || header.nodes().into_iter().flatten().any(|node| !rows(node.length())) {
-        return damaged("it has a number of rows that cannot be");
+        return damaged("it has an invalid row count");
     }
     for buffer in header.buffers().into_iter().flatten() {
         let (offset, length) = (usize::try_from(buffer.offset()), usize::try_from(buffer.length()));
-        let (Ok(offset), Ok(length)) = (offset, length) else { return damaged("a column has no place") };
+        let (Ok(offset), Ok(length)) = (offset, length) else {
+            return damaged("a column has a negative offset or length");
+        };
         let Some(bytes) = offset.checked_add(length).and_then(|end| body.get(offset..end)) else {
             return damaged("a column is longer than the file");
         };
         if header.compression().is_some() && !bytes.is_empty() {
             let whole = bytes.first_chunk::<8>().map(|length| i64::from_le_bytes(*length));
             if whole.is_none_or(|whole| whole > buffer.length().saturating_mul(MOST_COMPRESSED)) {
-                return damaged("a column is larger than it can be");
+                return damaged("a column has an impossible uncompressed size");
             }
         }
     }
@@ -186,10 +191,9 @@ fn check(header: Header<'_>, body: &[u8]) -> Result<(), Trouble> {
 fn failed(path: &Path, trouble: &Trouble) -> OperatorError {
     match trouble {
         Trouble::Read(error) => OperatorError::io(format!("cannot read {}", path.display()), error),
-        Trouble::Damaged(reason) => OperatorError::fatal(format!(
-            "{}: it is no Arrow file that can be read: {reason}",
-            path.display()
-        )),
+        Trouble::Damaged(reason) => {
+            OperatorError::fatal(format!("{}: not a readable Arrow file: {reason}", path.display()))
+        }
     }
 }
 
@@ -209,7 +213,7 @@ pub(crate) fn columns_of(path: &Path) -> OperatorResult<(Vec<Field>, Vec<String>
     Ok((columns, unknown))
 }
 
-/// The rows of a file from a place on.
+/// Reads the rows of a file from a given position.
 pub struct IpcRows {
     messages: Messages,
     columns: Vec<Field>,
@@ -242,8 +246,8 @@ impl IpcRows {
             let left = usize::try_from(position - rows.position).unwrap_or(usize::MAX);
             if rows.take(left)?.is_none() {
                 return Err(OperatorError::fatal(format!(
-                    "{} has fewer than the {position} rows that had been read of it when the checkpoint was taken: it was replaced; start \
-                     without the checkpoint to read it anew",
+                    "{} has fewer than the {position} rows that had been read when the checkpoint \
+                     was taken: it was replaced; start without the checkpoint to read it again",
                     path.display()
                 )));
             }

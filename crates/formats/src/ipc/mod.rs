@@ -1,9 +1,9 @@
-//! `arrow`: record batches as Arrow's IPC has them, in files (also called Feather) and in streams. pandas, Polars and DuckDB read and write them
-//! as they are in memory.
+//! The `arrow` format: Arrow IPC files (also called Feather) and streams. pandas, Polars and DuckDB read and
+//! write them without conversion.
 //!
-//! - [`file`]: the rows of a file or of a recorded stream
-//! - [`encode`]: rows as either
-//! - [`plain`]: arrays that SQL's types do not have, such as dictionaries, as those that they have
+//! - [`file`]: reads a file or a saved stream
+//! - [`encode`]: writes either
+//! - [`plain`]: converts arrays that have no SQL type, such as dictionaries, to arrays that do
 
 mod encode;
 mod file;

@@ -1,4 +1,5 @@
-//! Arrays of other programs in the few forms that the types of SQL have here: no dictionaries, views, or offsets of 64 bits.
+//! Normalizes arrays from other programs to the Arrow types that Streamkeeper uses: no dictionaries, views or
+//! 64-bit offsets.
 
 use std::sync::Arc;
 

@@ -72,7 +72,7 @@ fn a_damaged_or_cut_file_is_an_error_and_no_more() {
         Ok::<_, streamkeeper_dataflow::OperatorError>(count)
     };
     assert_eq!(read(&whole).unwrap(), 300);
-    assert!(read(&whole[..whole.len() / 2]).unwrap_err().to_string().contains("it is cut"));
+    assert!(read(&whole[..whole.len() / 2]).unwrap_err().to_string().contains("is truncated"));
     let stream = written(IpcForm::Stream);
     assert!(read(&stream[..stream.len() / 2]).unwrap_err().to_string().contains("it ends within a message"));
     for at in (0..stream.len()).step_by(7) {

@@ -1,4 +1,4 @@
-//! What a malformed record should have been, and what to do: for messages only.
+//! Builds the hints in JSON error messages: the expected form of a value, and the remedy.
 
 use streamkeeper_types::text::time::TimestampFormat;
 
@@ -14,7 +14,7 @@ pub(super) fn form(column: &Column, options: &JsonOptions) -> String {
         Column::Decimal { precision, scale, .. } => return format!("a DECIMAL({precision}, {scale})"),
         Column::Timestamp { zoned: false, .. } if iso => "a TIMESTAMP (yyyy-MM-ddTHH:mm:ss[.fraction])",
         Column::Timestamp { .. } if iso => "a TIMESTAMP_LTZ (yyyy-MM-ddTHH:mm:ss[.fraction]Z)",
-        Column::Binary(_) => "a text of base64",
+        Column::Binary(_) => "a base64 string",
         Column::List { .. } => "an ARRAY",
         Column::Map { .. } => "a MAP, which is an object",
         Column::Row { .. } => "a ROW, which is an object",
@@ -33,27 +33,29 @@ pub(super) fn not_of_type(column: &Column, value: &[u8], options: &JsonOptions) 
     let is_debezium = name.ends_with("debezium-json");
     let hint = match (column, text) {
         (Column::Decimal { .. }, Some(_)) if is_debezium => format!(
-            "; Debezium writes decimals as bytes, of which the record's schema says the scale: let Kafka Connect write it \
-             (value.converter.schemas.enable=true) and set '{name}.schema-include' = 'true', or set Debezium's decimal.handling.mode=string"
+            "; Debezium encodes decimals as bytes, with the scale in the record's schema: make Kafka \
+             Connect include the schema (value.converter.schemas.enable=true) and set \
+             '{name}.schema-include' = 'true', or set Debezium's decimal.handling.mode=string"
         ),
         (Column::Timestamp { .. } | Column::Time(_), None)
             if is_debezium && value.first().is_some_and(u8::is_ascii_digit) =>
         {
             format!(
-                "; Debezium writes times as numbers, of which the record's schema says the unit: let Kafka Connect write it \
-                 (value.converter.schemas.enable=true) and set '{name}.schema-include' = 'true', or read a BIGINT, of which \
-                 TO_TIMESTAMP_LTZ makes a time"
+                "; Debezium encodes times as numbers, with the unit in the record's schema: make \
+                 Kafka Connect include the schema (value.converter.schemas.enable=true) and set \
+                 '{name}.schema-include' = 'true', or read a BIGINT and convert it with \
+                 TO_TIMESTAMP_LTZ"
             )
         }
         (Column::Timestamp { .. }, None) if value.first().is_some_and(u8::is_ascii_digit) => {
-            "; read a number of seconds or milliseconds as a BIGINT, of which TO_TIMESTAMP_LTZ makes a time"
+            "; read a number of seconds or milliseconds as a BIGINT, and convert it with TO_TIMESTAMP_LTZ"
                 .into()
         }
         (Column::Timestamp { .. }, Some(text)) if !iso && text.get(10) == Some(&b'T') => {
             format!("; times with a T need '{name}.timestamp-format.standard' = 'ISO-8601'")
         }
         (Column::Timestamp { .. }, Some(text)) if iso && text.get(10) == Some(&b' ') => {
-            format!("; times with a blank need '{name}.timestamp-format.standard' = 'SQL'")
+            format!("; times with a space need '{name}.timestamp-format.standard' = 'SQL'")
         }
         (Column::Timestamp { zoned: false, .. }, Some([.., b'Z'])) => {
             "; a time that ends with Z is a TIMESTAMP_LTZ".into()
@@ -76,5 +78,5 @@ pub(super) fn lines(line: &[u8], cut: bool) -> &'static str {
     }
 }
 
-const SEVERAL_LINES: &str = "; a record has to stand on one line: 'json.multi-line' = 'true' reads a file that has them over several, and \
-     `jq -c . FILE` writes one a line";
+const SEVERAL_LINES: &str = "; a record must be on one line: set 'json.multi-line' = 'true' for records that span lines, or \
+ convert the file with `jq -c . FILE`";

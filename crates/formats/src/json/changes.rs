@@ -1,6 +1,7 @@
-//! Change logs: what Debezium, Canal, Maxwell and Oracle GoldenGate write of a database's tables, a JSON record for each change.
+//! The CDC changelog formats of Debezium, Canal, Maxwell and Oracle GoldenGate, with one JSON record per
+//! change.
 //!
-//! Invariant: the rows of one record are decoded all or not at all, and in their order: of an update the row before it comes first.
+//! Invariant: the rows of a record are decoded atomically and in order; an update's before image comes first.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use crate::column::Column;
 use crate::declared::{Declared, flag, text};
 use crate::options::Options;
 
-/// Who writes the change log.
+/// The tool that produced the changelog.
 #[derive(Debug, Clone)]
 pub(super) enum Dialect {
     /// With a schema around each record, or not.
@@ -39,15 +40,19 @@ pub(super) enum Dialect {
     Ogg,
 }
 
-/// The formats of this kind.
+/// The names of the changelog formats.
 pub(crate) const NAMES: [&str; 4] = ["canal-json", "debezium-json", "maxwell-json", "ogg-json"];
 
 pub(crate) const CANAL_OPTIONS: &[Declared] = &[
-    text("database.include", "all", "a regular expression for whole names; other databases are left out"),
+    text(
+        "database.include",
+        "all",
+        "a regular expression that matches whole names; other databases are skipped",
+    ),
     text("table.include", "all", "the same for tables"),
 ];
 pub(crate) const DEBEZIUM_OPTIONS: &[Declared] =
-    &[flag("schema-include", "false", "each record has its schema around it")];
+    &[flag("schema-include", "false", "each record includes its Kafka Connect schema")];
 
 /// Flink's options of one of the [`NAMES`].
 #[derive(Debug, Clone)]
@@ -140,7 +145,7 @@ impl Change {
     }
 }
 
-/// Where the parts of a record are, and what it says of itself.
+/// The offsets of a record's parts, and its change type.
 #[derive(Default)]
 struct Record {
     before: Option<usize>,
@@ -152,7 +157,7 @@ struct Record {
     is_other_table: bool,
 }
 
-/// Decodes lines of a record each.
+/// Decodes one changelog record per line.
 pub(crate) struct ChangeDecoder {
     options: ChangeOptions,
     names: Vec<String>,
@@ -419,7 +424,7 @@ impl Decoder for ChangeDecoder {
                 if !self.options.json.ignore_parse_errors {
                     return Err(RecordError { offset: at, end, reason });
                 }
-                self.doubts.add(Doubt::Ignored, at, end, || reason + "; the record is left out");
+                self.doubts.add(Doubt::Ignored, at, end, || reason + "; the record is skipped");
                 self.skipped += 1;
             }
             at = (end + 1).min(bytes.len());

@@ -1,4 +1,5 @@
-//! Values as Kafka Connect writes them, of which a record's schema says what they are: decimals as bytes, times as numbers.
+//! Decodes Kafka Connect's logical types, which the record's schema identifies: decimals as bytes, and times
+//! as numbers.
 
 use serde_json::Value;
 use streamkeeper_text::base64;
@@ -8,7 +9,7 @@ use crate::codec::Doubt;
 use crate::column::Column;
 use crate::units::{push_decimal, push_integer};
 
-/// What a value is, where JSON alone does not say it.
+/// The Kafka Connect logical type of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     /// Bytes in base64, with this scale.
@@ -46,7 +47,7 @@ impl Form {
     }
 }
 
-/// The forms of a table's columns, by the schema of the records that were read last.
+/// The logical types of a table's columns, from the most recently read schema.
 #[derive(Debug, Default)]
 pub(super) struct Forms {
     /// Its text: mostly the next record has the same one.
@@ -87,7 +88,7 @@ impl Parser<'_> {
     pub(super) fn integer(&mut self) -> Result<i64, String> {
         let number = self.number()?;
         let text = String::from_utf8_lossy(self.text(&number)).into_owned();
-        text.parse().map_err(|_| format!("{text} is no whole number in range"))
+        text.parse().map_err(|_| format!("{text} is not an integer in range"))
     }
 
     /// As [`Parser::field`], of a value that may be of this form.
@@ -162,7 +163,7 @@ impl Parser<'_> {
         let text = self.string()?;
         let mut bytes = Vec::new();
         if !base64::decode(self.text(&text), &mut bytes) {
-            return Err("a decimal is no base64".into());
+            return Err("a decimal is not valid base64".into());
         }
         push_decimal(column, &bytes, scale)
     }

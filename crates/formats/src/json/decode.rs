@@ -1,6 +1,7 @@
-//! JSON lines into columns, in one pass: no tree is built, and fields that nobody asked for are only skipped.
+//! Decodes JSON lines into columns in a single pass. It builds no tree, and skips the fields that are not
+//! projected.
 //!
-//! Invariant: a record counts only if it is all there, however much of it is asked for.
+//! Invariant: a record is accepted only if it is complete, however few of its fields are projected.
 
 use std::collections::HashMap;
 
@@ -20,7 +21,7 @@ use crate::codec::{Decoder, Doubt, Doubts, RecordError, projected_schema, shorte
 use crate::column::Column;
 use crate::value_types::keeps;
 
-/// Where the next record of a line is looked for.
+/// The position in a line at which the next record is expected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
     Start,
@@ -29,7 +30,7 @@ pub(super) enum Place {
     Array,
 }
 
-/// What ends the bytes at hand.
+/// What follows the buffered bytes: a line end, the end of the file, or more input.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
     Line,
@@ -38,7 +39,7 @@ pub(super) enum End {
     Open,
 }
 
-/// What is next on a line.
+/// The next item on a line.
 pub(super) enum Found {
     Row,
     /// A record that was not to be read.
@@ -49,7 +50,7 @@ pub(super) enum Found {
     End,
 }
 
-/// Decodes lines: of a record each, of several, or of an array of them.
+/// Decodes lines that hold one record, several records, or an array of records.
 pub(crate) struct JsonDecoder {
     options: JsonOptions,
     names: Vec<String>,
@@ -145,7 +146,7 @@ impl JsonDecoder {
                         return Err(RecordError { offset, end: length, reason: reason() });
                     }
                     self.doubts.add(Doubt::Ignored, offset, length, || {
-                        reason() + "; the rest of the line is left out"
+                        reason() + "; the rest of the line is skipped"
                     });
                     self.skipped += 1;
                     return Ok((line.len(), true));
@@ -192,9 +193,7 @@ impl Parser<'_> {
                 }
                 Some(_) if *place == Place::Array && self.options.ignore_parse_errors => {
                     self.skip(1)?;
-                    self.doubt(Doubt::Ignored, || {
-                        "an element of an array is no record, and is left out".into()
-                    });
+                    self.doubt(Doubt::Ignored, || "an array element is not a record, and is skipped".into());
                     *self.skipped += 1;
                     continue;
                 }
@@ -204,9 +203,7 @@ impl Parser<'_> {
                         return Ok(Found::Incomplete);
                     }
                     let rest = shorten(rest);
-                    self.doubt(Doubt::Rest, || {
-                        format!("`{rest}` behind a record is passed over, as in Flink")
-                    });
+                    self.doubt(Doubt::Rest, || format!("`{rest}` after a record is ignored, as in Flink"));
                     *self.skipped += 1;
                     return Ok(Found::End);
                 }

@@ -1,4 +1,4 @@
-//! Rows as JSON lines.
+//! Encodes rows as JSON lines.
 
 use std::io::Write;
 

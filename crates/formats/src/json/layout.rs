@@ -1,11 +1,11 @@
-//! Where the fields of a record were in the one before: most records of a table have the same ones in the same order, and to compare a name
-//! is faster than to read it.
+//! Caches the field order of the previous JSON record. Most records of a table have the same fields in the
+//! same order, and comparing a name is faster than parsing it.
 
-/// How many fields are remembered, and how long their names may be.
+/// Maximum number of cached fields. The next constant limits the length of their names.
 const FIELDS: usize = 1024;
 const NAME: usize = 128;
 
-/// The fields of the last record that was read by its names.
+/// The fields of the last record that was decoded by name.
 #[derive(Default)]
 pub(super) struct Layout(Vec<Known>);
 

@@ -1,7 +1,7 @@
-//! `json`: Flink's format. A line holds an object, which is a row, or several, also as an array.
+//! Flink's `json` format. A line holds one object per row: a single object, several, or an array of them.
 //!
-//! Unknown fields are skipped, missing ones are NULL, the last of several of one name counts. An empty line holds no
-//! row.
+//! Unknown fields are skipped, missing fields are NULL, and the last of duplicate fields wins. Empty lines
+//! are skipped.
 mod advice;
 mod changes;
 mod connect;
@@ -41,13 +41,10 @@ pub const OPTIONS: &[Declared] = &[
     choice(
         "timestamp-format.standard",
         &["SQL", "ISO-8601", "ANY"],
-        "with a blank or a `T` between date and time. `ANY`, an addition to Flink, reads both, also with an offset as `+01:00`",
+        "a space (`SQL`) or a `T` (`ISO-8601`) between date and time. `ANY`, which is not in Flink, \
+         reads both, also with an offset such as `+01:00`",
     ),
-    flag(
-        "multi-line",
-        "false",
-        "a record may stand on several lines. For `filesystem` only; an addition to Flink",
-    ),
+    flag("multi-line", "false", "a record may span several lines. For `filesystem` only; not in Flink"),
     choice("map-null-key.mode", &["FAIL", "DROP", "LITERAL"], "what to write for a NULL key of a map"),
     text("map-null-key.literal", "`null`", "what `LITERAL` writes"),
     flag("encode.decimal-as-plain-number", "false", ""),

@@ -1,4 +1,4 @@
-//! What a change log says of a record beside its row: the metadata of Flink's formats.
+//! The metadata columns of the changelog formats, as in Flink.
 
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::{TimestampFormat, parse_timestamp, to_epoch};
@@ -8,7 +8,7 @@ use super::parser::Parser;
 use crate::column::Column;
 use crate::units::push_integer;
 
-/// Where a value of metadata is in a record.
+/// The location of a metadata value in a record.
 #[derive(Debug, Clone, Copy)]
 enum Place {
     /// A field of the record.
@@ -19,7 +19,7 @@ enum Place {
     Envelope(&'static str),
 }
 
-/// A column of metadata.
+/// A metadata column of a changelog format.
 #[derive(Debug, Clone)]
 pub(super) struct Origin {
     place: Place,

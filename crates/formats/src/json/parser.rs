@@ -1,5 +1,5 @@
-//! The tokens of JSON: where strings, numbers and whole values end, and what strings mean. As Flink's reader does, it takes
-//! control characters in strings as they are.
+//! The JSON tokenizer: finds the ends of strings, numbers and values, and unescapes strings. Like Flink, it
+//! accepts unescaped control characters in strings.
 
 use streamkeeper_types::text::number::{parse_f64, write_f64};
 
@@ -9,7 +9,7 @@ use crate::codec::{Doubt, Doubts};
 /// How deep objects and arrays may be nested, the record itself included: as deep as in Flink.
 const MAX_DEPTH: usize = 1000;
 
-/// Goes through a line once.
+/// A single-pass parser of one line.
 pub(super) struct Parser<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) at: usize,
@@ -71,15 +71,17 @@ impl Parser<'_> {
         let behind_comma =
             matches!(byte, b'}' | b']') && self.bytes[..self.at].trim_ascii_end().ends_with(b",");
         let cause = match byte {
-            _ if behind_comma => "; JSON has no comma behind the last value",
-            b'\'' => "; JSON has double quotes around names and texts",
+            _ if behind_comma => "; JSON does not allow a trailing comma",
+            b'\'' => "; JSON requires double quotes around names and strings",
             b'/' | b'#' => "; JSON has no comments",
-            b'N' if rest.starts_with(b"NaN") => "; JSON has no NaN but as a text, \"NaN\"",
+            b'N' if rest.starts_with(b"NaN") => "; JSON supports NaN only as the string \"NaN\"",
             b'I' | b'-' if rest.strip_prefix(b"-").unwrap_or(rest).starts_with(b"I") => {
-                "; JSON has no Infinity but as a text, \"Infinity\""
+                "; JSON supports Infinity only as the string \"Infinity\""
             }
-            b'T' | b'F' | b'N' => "; JSON writes true, false and null in small letters",
-            _ if expected == NAME && byte.is_ascii_alphabetic() => "; JSON has double quotes around names",
+            b'T' | b'F' | b'N' => "; JSON requires true, false and null in lower case",
+            _ if expected == NAME && byte.is_ascii_alphabetic() => {
+                "; JSON requires double quotes around names"
+            }
             _ => "",
         };
         let found = String::from_utf8_lossy(&rest[..rest.len().min(4)]).chars().next().unwrap_or_default();
@@ -156,7 +158,7 @@ impl Parser<'_> {
         let first = self.at;
         let mut well = self.digits();
         if well && self.bytes[first] == b'0' && self.at > first + 1 {
-            return Err(format!("character {}: a number of JSON does not begin with 0", first + 1));
+            return Err(format!("character {}: a JSON number must not have a leading zero", first + 1));
         }
         if well && self.bytes.get(self.at) == Some(&b'.') {
             self.at += 1;
@@ -222,7 +224,7 @@ impl Parser<'_> {
                 return self.unicode();
             }
             _ => {
-                let expected = "one of \" \\ / b f n r t u behind a backslash";
+                let expected = "one of \" \\ / b f n r t u after a backslash";
                 return Err(self.unexpected(Some(byte), expected));
             }
         };
@@ -257,7 +259,10 @@ impl Parser<'_> {
         let digit = |code: u32, byte: &u8| Some(code * 16 + char::from(*byte).to_digit(16)?);
         let code = digits.iter().try_fold(0, digit);
         let Some(code) = code else {
-            return Err(format!("character {}: \\u is followed by four hexadecimal digits", self.at + 1));
+            return Err(format!(
+                "character {}: \\u must be followed by four hexadecimal digits",
+                self.at + 1
+            ));
         };
         self.at += 4;
         Ok(code)

@@ -1,4 +1,4 @@
-//! What JSON records without a table have in common: a type for each field, nested ones as rows and arrays.
+//! Infers a schema from JSON records: a type for each field, with nested values as rows and arrays.
 
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
@@ -9,12 +9,12 @@ use super::{JsonOptions, advice};
 use crate::codec::Doubts;
 use crate::value_types::{Place, Seen, Times};
 
-/// An object with more names than this has data for names: its text is kept.
+/// An object with more field names than this uses data as names, and is kept as text.
 const MAX_FIELDS: usize = 1_000;
 /// What is nested deeper is kept as text.
 const MAX_ROWS: usize = 16;
 
-/// What the values at one place have in common.
+/// The types seen at one path of the records.
 #[derive(Debug, Default)]
 pub(crate) struct Shape {
     scalars: Seen,

@@ -1,4 +1,4 @@
-//! What real Flink answers to the edges of JSON, for both directions.
+//! Tests JSON edge cases, reading and writing, against the results of real Flink.
 
 use streamkeeper_types::schema::{DataType, Field, TypeKind};
 use streamkeeper_types::text::time::TimestampFormat;
@@ -102,7 +102,7 @@ fn a_record_is_read_as_if_it_came_alone() {
             assert_eq!(read(&columns, &format!("{first}\n{second}")), format!("{before} {after}"));
         }
     }
-    assert!(read(&columns, r#"{"a":01}"#).contains("does not begin with 0"));
+    assert!(read(&columns, r#"{"a":01}"#).contains("leading zero"));
 }
 
 #[test]
@@ -235,43 +235,43 @@ fn errors_name_what_was_expected_and_the_cause() {
         ),
         (
             "{\"a\":1,}",
-            "character 8: expected a name in double quotes, not '}'; JSON has no comma behind the last value",
+            "character 8: expected a name in double quotes, not '}'; JSON does not allow a trailing comma",
         ),
         (
             "{'a':1}",
-            "character 2: expected a name in double quotes, not '''; JSON has double quotes around names and texts",
+            "character 2: expected a name in double quotes, not '''; JSON requires double quotes around names and strings",
         ),
         (
             "{a:1}",
-            "character 2: expected a name in double quotes, not 'a'; JSON has double quotes around names",
+            "character 2: expected a name in double quotes, not 'a'; JSON requires double quotes around names",
         ),
         ("{\"a\":1 /* one */}", "character 8: expected ',' or '}', not '/'; JSON has no comments"),
         (
             "{\"a\":NaN}",
-            "column `a`: character 6: expected a value, not 'N'; JSON has no NaN but as a text, \"NaN\"",
+            "column `a`: character 6: expected a value, not 'N'; JSON supports NaN only as the string \"NaN\"",
         ),
         (
             "{\"z\":-Infinity}",
-            "character 6: expected a digit, not '-'; JSON has no Infinity but as a text, \"Infinity\"",
+            "character 6: expected a digit, not '-'; JSON supports Infinity only as the string \"Infinity\"",
         ),
         (
             "{\"z\":True}",
-            "character 6: expected a value, not 'T'; JSON writes true, false and null in small letters",
+            "character 6: expected a value, not 'T'; JSON requires true, false and null in lower case",
         ),
-        ("{\"z\":01}", "character 6: a number of JSON does not begin with 0"),
+        ("{\"z\":01}", "character 6: a JSON number must not have a leading zero"),
         ("{\"z\":1.}", "character 8: expected a digit, not '}'"),
         ("{\"a\":1", "the line ends within the record; the record is cut off"),
         (
             "{\n  \"a\": 1\n}",
-            "the line ends within the record; a record has to stand on one line: 'json.multi-line' = 'true' reads a file that has them over several, and `jq -c . FILE` writes one a line",
+            "the line ends within the record; a record must be on one line: set 'json.multi-line' = 'true' for records that span lines, or convert the file with `jq -c . FILE`",
         ),
         (
             "  \"a\": 1\n}",
-            "character 3: expected a record, which is an object {…}, not '\"'; a record has to stand on one line: 'json.multi-line' = 'true' reads a file that has them over several, and `jq -c . FILE` writes one a line",
+            "character 3: expected a record, which is an object {…}, not '\"'; a record must be on one line: set 'json.multi-line' = 'true' for records that span lines, or convert the file with `jq -c . FILE`",
         ),
         (
             "{\"r\":null,\"l\":[],\"t\":null,\"a\":1,}",
-            "character 33: expected a name in double quotes, not '}'; JSON has no comma behind the last value",
+            "character 33: expected a name in double quotes, not '}'; JSON does not allow a trailing comma",
         ),
         ("{\"a\":1};{\"a\":2}", "character 8: expected a record, which is an object {…}, not ';'"),
         ("null", "character 1: expected a record, which is an object {…}, not 'n'"),
@@ -318,7 +318,7 @@ fn malformed_lines_are_errors_or_skipped() {
         [
             "column `a`: \"yes\" is not a BOOLEAN and becomes FALSE, as in Flink",
             "column `b`: 123 is not a DECIMAL(3, 1) and becomes NULL, as in Flink",
-            "`x` behind a record is passed over, as in Flink",
+            "`x` after a record is ignored, as in Flink",
         ]
     );
     let mut decoder = JsonDecoder::new(ignore, &two, &[1, 0, 1]);

@@ -1,4 +1,4 @@
-//! The bytes of one column in one row group, read in a few large pieces.
+//! Reads a Parquet column chunk with a few large reads.
 
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,10 +9,10 @@ use parquet::file::reader::{ChunkReader, Length};
 
 use crate::file::ranges::Ranges;
 
-/// So much is read at a time, if there is so much.
+/// Maximum size of one read.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// A part of a file.
+/// The byte range of a column chunk.
 #[derive(Clone)]
 pub(super) struct Chunk {
     file: Arc<Ranges>,
@@ -67,7 +67,7 @@ impl ChunkReader for Chunk {
     }
 }
 
-/// Reads on from a place.
+/// A reader that starts at an offset in a chunk.
 pub(super) struct ChunkRead {
     chunk: Chunk,
     at: u64,

@@ -1,7 +1,8 @@
-//! Rows as a file: gathered column by column, and written a row group at a time.
+//! Writes rows as a Parquet file. Rows are buffered by column and written one row group at a time.
 //!
-//! The `parquet` crate writes no INT96, in which Flink stores timestamps by default. But their bytes in a file are those of values of
-//! twelve bytes: so columns are written as such, and named INT96 when they are added to the file.
+//! The `parquet` crate cannot write INT96, Flink's default type for timestamps. But INT96 is stored like a
+//! fixed 12-byte value, so such columns are encoded as that, and relabelled INT96 when they are appended to
+//! the file.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -41,7 +42,7 @@ struct OpenFile {
     timestamps: Timestamps,
 }
 
-/// What the writer of a file has written, until it is taken.
+/// Buffers the file writer's output until it is taken.
 #[derive(Clone, Default)]
 struct Written(Arc<Mutex<Vec<u8>>>);
 
@@ -63,7 +64,7 @@ impl Write for Written {
 }
 
 fn failed(error: &ParquetError) -> OperatorError {
-    OperatorError::fatal(format!("rows cannot be written as parquet: {error}"))
+    OperatorError::fatal(format!("cannot write rows as Parquet: {error}"))
 }
 
 impl ParquetEncoder {
@@ -139,8 +140,9 @@ impl OpenFile {
         for (field, column) in self.schema.fields().iter().zip(batch.columns()) {
             let column = stored(column, self.timestamps, &mut clock)?;
             for leaf in compute_leaves(field, &column)? {
-                let writer =
-                    writers.next().ok_or_else(|| ParquetError::General("a column too many".into()))?;
+                let writer = writers.next().ok_or_else(|| {
+                    ParquetError::General("the batch has more columns than the schema".into())
+                })?;
                 writer.write(&leaf)?;
             }
         }

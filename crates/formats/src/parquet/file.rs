@@ -1,4 +1,4 @@
-//! The rows of a file, from any row on: row group after row group, and of each only the columns that are wanted.
+//! Reads a Parquet file from any row position, one row group at a time, and only the projected columns.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,18 +30,18 @@ use super::skip::may_match;
 use crate::codec::BATCH_ROWS;
 use crate::file::ranges::Ranges;
 
-/// The end of a file: how long its footer is, and `PAR1`.
+/// The size of a file's trailer: the footer length and `PAR1`.
 const TAIL_BYTES: usize = 8;
-/// Most footers are in the last bytes of so many.
+/// The size of the first read from the end of a file, which covers most footers.
 const END_BYTES: u64 = 64 << 10;
 
-/// A file whose footer is known.
+/// A file whose footer has been read.
 pub struct ParquetFile {
     ranges: Arc<Ranges>,
     metadata: Arc<ParquetMetaData>,
 }
 
-/// What is wanted of each file.
+/// The columns, options and filters with which each file is read.
 #[derive(Debug, Clone)]
 pub struct Wanted {
     pub columns: Vec<Field>,
@@ -50,7 +50,7 @@ pub struct Wanted {
     pub filters: Vec<Filter>,
 }
 
-/// The rows from a place on.
+/// Reads the rows of a file from a given position.
 pub struct ParquetRows {
     file: ParquetFile,
     wanted: Arc<Wanted>,
@@ -67,7 +67,7 @@ pub struct ParquetRows {
     position: u64,
 }
 
-/// Where a column is.
+/// The location of a column in the file and in the decoded batch.
 #[derive(Debug, Clone, Copy)]
 struct Place {
     /// In the file's schema.
@@ -80,7 +80,7 @@ struct Place {
 /// Runs what reads a file of others, which may be damaged in ways that the reader does not expect.
 fn guarded<T>(read: impl FnOnce() -> FileResult<T>) -> FileResult<T> {
     catch_unwind(AssertUnwindSafe(read))
-        .unwrap_or_else(|_| Err(ParquetError::General("it is damaged".to_owned())))
+        .unwrap_or_else(|_| Err(ParquetError::General("it is corrupt".to_owned())))
 }
 
 fn failed(path: &Path, error: &ParquetError) -> OperatorError {
@@ -90,7 +90,7 @@ fn failed(path: &Path, error: &ParquetError) -> OperatorError {
     {
         return OperatorError::io(format!("cannot read {}", path.display()), cause);
     }
-    OperatorError::fatal(format!("{}: the file is damaged or cut: {error}", path.display()))
+    OperatorError::fatal(format!("{}: the file is corrupt or truncated: {error}", path.display()))
 }
 
 impl ParquetFile {
@@ -127,7 +127,7 @@ fn footer(ranges: &Ranges) -> FileResult<ParquetMetaData> {
         return Err(wrong("it is too short for a Parquet file"));
     };
     if !tail.ends_with(b"PAR1") && !tail.ends_with(b"PARE") {
-        return Err(wrong("it does not end as a Parquet file"));
+        return Err(wrong("the Parquet footer is missing"));
     }
     let tail = FooterTail::try_from(*tail)?;
     let length = tail.metadata_length();
@@ -143,7 +143,7 @@ fn footer(ranges: &Ranges) -> FileResult<ParquetMetaData> {
     let footer = &bytes[bytes.len() - length - TAIL_BYTES..bytes.len() - TAIL_BYTES];
     let metadata = ParquetMetaDataReader::decode_metadata(footer)?;
     if metadata.row_groups().iter().any(|group| group.num_rows() < 0) {
-        return Err(wrong("a row group has less than no rows"));
+        return Err(wrong("a row group has a negative row count"));
     }
     Ok(metadata)
 }
@@ -180,8 +180,8 @@ impl ParquetRows {
         }
         if next == count && position > before {
             return Err(OperatorError::fatal(format!(
-                "{} has fewer than the {position} rows that had been read of it when the checkpoint was taken: it was replaced; start \
-                 without the checkpoint to read it anew",
+                "{} has fewer than the {position} rows that had been read when the checkpoint was \
+                 taken: it was replaced; start without the checkpoint to read it again",
                 file.ranges.path.display()
             )));
         }
@@ -396,7 +396,8 @@ fn check_compression(file: &ParquetFile, read: &[usize]) -> OperatorResult<()> {
             };
             if read.contains(&file.schema().get_column_root_idx(leaf)) {
                 return Err(OperatorError::fatal(format!(
-                    "{}, column `{}`: it is compressed with {codec}, which cannot be read; SNAPPY, GZIP, LZ4, LZ4_RAW, ZSTD and BROTLI can",
+                    "{}, column `{}`: it is compressed with {codec}, which is not supported; the \
+                     supported codecs are SNAPPY, GZIP, LZ4, LZ4_RAW, ZSTD and BROTLI",
                     file.ranges.path.display(),
                     column.column_path().string(),
                 )));

@@ -1,4 +1,5 @@
-//! A column of a file as one of a table: of the same type, or of one that holds all its values.
+//! Converts a file's column to the table's column type, which must be the same or able to hold all its
+//! values.
 
 use std::sync::Arc;
 
@@ -178,7 +179,7 @@ pub(super) fn per_second(unit: TimeUnit) -> i64 {
 fn misfit(from: &ArrowType, to: &DataType) -> ArrowError {
     let from = sql_type(from).map_or_else(|| from.to_string(), |kind| kind.to_string());
     ArrowError::CastError(format!(
-        "the file has values of type {from}, which the table's type {to} does not hold"
+        "the file has values of type {from}, which cannot be converted to the table's type {to}"
     ))
 }
 
@@ -199,7 +200,7 @@ fn converted<F: ArrowPrimitiveType, T: ArrowPrimitiveType>(
         match convert(*value) {
             Some(value) => values.push(value),
             None if is_valid(row) => {
-                return Err(ArrowError::CastError(format!("{value:?} is beyond what {to} holds")));
+                return Err(ArrowError::CastError(format!("{value:?} is out of range for {to}")));
             }
             None => values.push(T::Native::default()),
         }

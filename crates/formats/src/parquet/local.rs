@@ -1,11 +1,13 @@
-//! Times by the clocks of this machine, as Hive's first versions wrote them, and Flink does by default.
+//! Converts timestamps to and from this machine's local time zone, in which early Hive versions wrote them
+//! and Flink does by default.
 
 use chrono::{Local, NaiveDateTime, Offset, TimeZone};
 
 /// Offsets change at multiples of this many seconds.
 const STEP: i64 = 900;
 
-/// The offsets of this machine's zone, of which the last one is known: times that follow one another mostly share it.
+/// Looks up the local time zone's offset, and caches the last one, because consecutive timestamps usually
+/// share it.
 pub(super) struct LocalClock {
     /// Where the known one holds, and what it is, in seconds.
     known: Option<(i64, i64)>,

@@ -1,12 +1,12 @@
-//! `parquet`: columns in row groups, in files.
+//! The `parquet` file format.
 //!
-//! - [`types`]: the types of SQL in a file's schema, and the other way round
-//! - [`file`]: a file's footer, and the rows of its row groups
-//! - [`chunk`]: the bytes of a column in a row group; [`pages`], its pages if they are compressed with zstd or Brotli
-//! - [`fit`]: what was read as columns of a table
-//! - [`encode`]: rows as a file; [`stored`], as what a file can hold
-//! - [`skip`]: row groups in which no row is looked for
-//! - [`local`]: times by the clocks of this machine, as INT96 has them
+//! - [`types`]: maps SQL types to Parquet types and back
+//! - [`file`]: reads a file's footer and row groups
+//! - [`chunk`]: reads a column chunk; [`pages`]: decompresses zstd and Brotli pages
+//! - [`fit`]: converts decoded columns to the table's types
+//! - [`encode`]: writes a file; [`stored`]: converts columns to their storage types
+//! - [`skip`]: row group pruning
+//! - [`local`]: local-time INT96 timestamps
 
 mod chunk;
 mod encode;
@@ -34,18 +34,18 @@ pub(crate) const OPTIONS: &[Declared] = &[
     choice(
         "compression",
         &["SNAPPY", "GZIP", "LZ4", "LZ4_RAW", "UNCOMPRESSED"],
-        "of what is written. ZSTD and BROTLI can be read as well",
+        "the codec for writing. ZSTD and BROTLI can also be read",
     ),
     flag(
         "write.int64.timestamp",
         "false",
-        "writes timestamps as INT64, which every reader knows, and not as INT96, as Hive does",
+        "writes timestamps as INT64, which every reader supports, instead of Hive's INT96",
     ),
-    choice("timestamp.time.unit", &["micros", "millis", "nanos"], "of INT64"),
-    flag("utc-timezone", "false", "an INT96 has the clocks of UTC, and not those of the machine's time zone"),
-    text("block.size", "128 MB", "of row groups"),
-    text("page.size", "1 MB", "of pages"),
-    flag("enable.dictionary", "true", "values that come again are written once"),
+    choice("timestamp.time.unit", &["micros", "millis", "nanos"], "the unit of INT64 timestamps"),
+    flag("utc-timezone", "false", "INT96 timestamps are in UTC instead of the machine's time zone"),
+    text("block.size", "128 MB", "row group size"),
+    text("page.size", "1 MB", "page size"),
+    flag("enable.dictionary", "true", "enables dictionary encoding"),
     ignored("*"),
 ];
 
@@ -104,7 +104,7 @@ impl ParquetOptions {
         // Settings of Hadoop's writer that change how a file is laid out, but not what is in it.
         for (name, _) in options.rest() {
             if name.starts_with("crypto.") || name.starts_with("encryption.") {
-                options.refuse(&format!("parquet.{name}"), "files are not encrypted")?;
+                options.refuse(&format!("parquet.{name}"), "encryption is not implemented")?;
             }
         }
         Ok(parsed)
@@ -131,7 +131,7 @@ fn compression(options: &Options<'_>) -> Result<Compression, ConnectorError> {
             return Err(options.invalid(
                 "compression",
                 name,
-                "one that can be written: UNCOMPRESSED, SNAPPY, GZIP, LZ4 or LZ4_RAW",
+                "supported for writing: use UNCOMPRESSED, SNAPPY, GZIP, LZ4 or LZ4_RAW",
             ));
         }
         _ => {

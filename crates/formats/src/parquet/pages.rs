@@ -1,18 +1,19 @@
-//! Pages that are compressed with zstd or Brotli: the `parquet` crate would bring a C library, or a compressor, for them.
+//! Decompresses zstd and Brotli pages. The `parquet` crate's support for them would pull in a C library or a
+//! compressor.
 
 use std::io::Read;
 
 use parquet::column::page::{Page, PageMetadata, PageReader};
 use parquet::errors::{ParquetError, Result};
 
-/// How they are compressed.
+/// A page compression codec.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Codec {
     Zstd,
     Brotli,
 }
 
-/// Decompresses what `pages` gives as it is stored.
+/// Decompresses the raw pages that `pages` returns.
 pub(super) struct Decompressed<P> {
     pub(super) pages: P,
     pub(super) codec: Codec,

@@ -1,4 +1,5 @@
-//! Row groups in which no row is looked for, by the smallest and largest value that the footer has of their columns.
+//! Row group pruning: skips the row groups that cannot match a filter, using the min/max statistics in the
+//! footer.
 
 use parquet::arrow::arrow_reader::statistics::StatisticsConverter;
 use parquet::arrow::parquet_to_arrow_schema;

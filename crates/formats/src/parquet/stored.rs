@@ -1,4 +1,5 @@
-//! Columns as a file holds them: timestamps in its unit, or as the twelve bytes of an INT96.
+//! Converts columns to their Parquet storage types: timestamps in the file's unit, or as 12-byte INT96
+//! values.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use super::local::LocalClock;
 use super::types::{INT96_BYTES, Timestamps};
 
 const DAY_SECONDS: i64 = 86_400;
-/// The day 1970-01-01, counted as in an INT96.
+/// The Julian day of 1970-01-01, as used by INT96.
 const EPOCH_DAY: i64 = 2_440_588;
 
 /// The type that a writer is given for values of type `of`.

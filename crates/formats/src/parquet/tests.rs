@@ -188,7 +188,7 @@ fn damaged_files_are_refused_by_name_and_column() {
     };
     for cut in [0, 3, 8, 100, bytes.len() - 1] {
         let error = error(&bytes[..cut]);
-        assert!(error.contains("a.parquet: the file is damaged or cut: "), "{cut}: {error}");
+        assert!(error.contains("a.parquet: the file is corrupt or truncated: "), "{cut}: {error}");
     }
     let mut damaged = bytes.clone();
     // The second column is behind the first, and the footer behind both.

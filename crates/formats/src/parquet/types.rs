@@ -1,4 +1,4 @@
-//! The types of SQL as types of a file, in the form that Flink and Hive write, and a file's types as types of SQL.
+//! Maps SQL types to Parquet types as Flink and Hive do, and Parquet types back to SQL types.
 
 use std::sync::Arc;
 
@@ -104,7 +104,7 @@ fn file_type(
         | TypeKind::Bitmap
         | TypeKind::IntervalYearMonth
         | TypeKind::IntervalDayTime => {
-            return Err(ParquetError::NYI(format!("column `{name}`: a file has no type for {data_type}")));
+            return Err(ParquetError::NYI(format!("column `{name}`: Parquet has no type for {data_type}")));
         }
     };
     primitive.build().map(Arc::new)

@@ -1,7 +1,7 @@
-//! Messages into columns.
+//! Decodes protobuf messages into columns.
 //!
-//! Fields come in any order, and may come again: then the last value counts, lists go on, and messages are merged. So a message's fields are found
-//! first, and each column then takes its own.
+//! Fields can occur in any order and repeatedly: the last scalar wins, lists are concatenated, and messages
+//! are merged. So a message's fields are indexed first, and then each column reads its own.
 
 use std::ops::Range;
 
@@ -28,7 +28,7 @@ pub(crate) struct ProtobufDecoder {
     doubts: Doubts,
 }
 
-/// A field of a message.
+/// An occurrence of a field in a message.
 #[derive(Clone)]
 struct Found {
     /// Among the plan's members.
@@ -73,7 +73,7 @@ impl Decoder for ProtobufDecoder {
                 }
                 self.skipped += 1;
                 self.doubts
-                    .add(Doubt::Ignored, 0, bytes.len(), || format!("{reason}; such messages are left out"));
+                    .add(Doubt::Ignored, 0, bytes.len(), || format!("{reason}; such messages are skipped"));
             }
         }
         Ok(bytes.len())

@@ -1,4 +1,5 @@
-//! Rows as messages, with the bytes that Java writes: fields in the order of their numbers, and no defaults where they are not told from nothing.
+//! Encodes rows as protobuf messages, byte for byte as Java does: fields in number order, and default values
+//! omitted for fields without presence.
 
 use arrow::array::{Array, RecordBatch};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
@@ -172,8 +173,10 @@ impl ProtobufEncoder {
                 of_enum(names, names.iter().find(|(number, _)| i64::from(*number) == whole))
             }
             Form::ZigZag => zigzag(whole),
-            Form::Int if i32::try_from(whole).is_err() => return Err(format!("{whole} does not fit")),
-            Form::Unsigned if u32::try_from(whole).is_err() => return Err(format!("{whole} does not fit")),
+            Form::Int if i32::try_from(whole).is_err() => return Err(format!("{whole} is out of range")),
+            Form::Unsigned if u32::try_from(whole).is_err() => {
+                return Err(format!("{whole} is out of range"));
+            }
             _ => whole as u64,
         };
         Ok((number, &[]))
@@ -184,7 +187,7 @@ fn of_enum(names: &[(i32, String)], found: Option<&(i32, String)>) -> u64 {
     let first = || {
         names.first().inspect(|(_, name)| {
             notice::warn(format_args!(
-                "format 'protobuf': a value that its enum does not have is written as {name}, as in Flink"
+                "format 'protobuf': a value that is not in its enum is written as {name}, as in Flink"
             ));
         })
     };
@@ -192,5 +195,5 @@ fn of_enum(names: &[(i32, String)], found: Option<&(i32, String)>) -> u64 {
 }
 
 fn no_form() -> String {
-    "its column has another type".to_owned()
+    "its column has an incompatible type".to_owned()
 }

@@ -1,7 +1,7 @@
-//! `protobuf`: messages of Protocol Buffers, by Flink's options. A message's definition stands in the place of Flink's Java class.
+//! The `protobuf` format, with Flink's options. A message definition replaces Flink's generated Java class.
 //!
-//! - `schema`: finds the definition; `plan`: which field each column is
-//! - `wire`: numbers and lengths as they are written; `decode`, `encode`: messages by a plan
+//! - `schema`: loads the definition; `plan`: maps columns to fields
+//! - `wire`: the wire encoding; `decode`, `encode`: convert messages according to a plan
 
 mod decode;
 mod encode;
@@ -23,21 +23,19 @@ pub(crate) const OPTIONS: &[Declared] = &[
     text(
         "message-class-name",
         "the only message",
-        "which message: its class in Java, as `com.acme.OrderProto$Order`, or its name in the definition, as `shop.Order`",
+        "the message: its Java class, such as `com.acme.OrderProto$Order`, or its name in the \
+         definition, such as `shop.Order`",
     ),
     text(
         "schema-file",
         "none",
-        "the definition: a `.proto` file, or a descriptor set by any other name. An addition to Flink, as the next",
+        "the definition: a `.proto` file, or with any other extension a descriptor set. This and the \
+         next option are not in Flink",
     ),
-    text("schema", "none", "or the text of a `.proto` file itself"),
-    flag("read-default-values", "false", "a field that is not there has its default, and is not NULL"),
-    flag("ignore-parse-errors", "false", "messages that cannot be read are left out"),
-    text(
-        "write-null-string-literal",
-        "empty",
-        "what is written for a NULL among the texts of an array or a map",
-    ),
+    text("schema", "none", "alternatively, the content of a `.proto` file"),
+    flag("read-default-values", "false", "reads a missing field as its default value instead of NULL"),
+    flag("ignore-parse-errors", "false", "skips messages that cannot be parsed"),
+    text("write-null-string-literal", "empty", "the string written for a NULL string in an array or map"),
 ];
 
 /// Flink's `protobuf.*` options.
@@ -53,7 +51,7 @@ impl ProtobufOptions {
     pub(crate) fn from_options(options: &Options<'_>) -> Result<Self, ConnectorError> {
         if options.is_of("filesystem") || options.is_of("zookeeper") {
             return Err(ConnectorError::invalid(
-                "format 'protobuf' is for the messages of 'kafka' and 'upsert-kafka'",
+                "format 'protobuf' is only supported by the connectors 'kafka' and 'upsert-kafka'",
             ));
         }
         let options = options.within("protobuf.");

@@ -1,4 +1,5 @@
-//! Which field of a message each column is, and whether their types go together, as in Flink.
+//! Maps each column to a field of the protobuf message, and checks that their types are compatible, as in
+//! Flink.
 
 use protox::prost_reflect::{
     Cardinality, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, Syntax, Value,
@@ -89,7 +90,7 @@ impl Plan {
             let Some(member) = fields.iter().position(|field| field.name() == column.name) else {
                 let names: Vec<&str> = fields.iter().map(FieldDescriptor::name).collect();
                 return Err(format!(
-                    "message {} has no field `{}`; it has {}",
+                    "message {} has no field `{}`; its fields are {}",
                     message.full_name(),
                     column.name,
                     names.join(", ")

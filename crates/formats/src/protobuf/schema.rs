@@ -1,4 +1,5 @@
-//! The definition of a table's messages: of a `.proto` file with what it imports, of its text, or of a descriptor set.
+//! Loads a table's message definition from a `.proto` file and its imports, from inline text, or from a
+//! descriptor set.
 
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -11,10 +12,10 @@ use streamkeeper_types::ConnectorError;
 use crate::options::Options;
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
-/// Imports and braces within each other are followed by recursion.
+/// Maximum number of imported files. Imports and nested braces are processed recursively.
 const MAX_FILES: usize = 200;
 const MAX_DEPTH: usize = 32;
-/// Of the definition that an option has itself.
+/// The file name used for an inline definition.
 const GIVEN: &str = "schema.proto";
 
 pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, ConnectorError> {
@@ -32,13 +33,15 @@ pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, Connec
         }
         (Some(_), Some(_)) => {
             return Err(ConnectorError::invalid(format!(
-                "give '{prefix}schema-file' or '{prefix}schema', not both"
+                "set '{prefix}schema-file' or '{prefix}schema', not both"
             )));
         }
         (None, None) => {
             return Err(ConnectorError::invalid(format!(
-                "format 'protobuf' loads no class{}, and needs the definition that it was made of. Add '{prefix}schema-file' = 'order.proto' (or a \
-                 descriptor set, of `protoc --include_imports --descriptor_set_out`), or the file's text as '{prefix}schema'",
+                "format 'protobuf' cannot load the Java class{}, and needs the definition that it \
+                 was generated from. Add '{prefix}schema-file' = 'order.proto' (or a descriptor set \
+                 from `protoc --include_imports --descriptor_set_out`), or the file's text as \
+                 '{prefix}schema'",
                 name.map(|name| format!(" {name}")).unwrap_or_default()
             )));
         }
@@ -57,7 +60,7 @@ pub(super) fn message(options: &Options<'_>) -> Result<MessageDescriptor, Connec
         let names: Vec<String> = own().take(50).map(|message| message.full_name().to_owned()).collect();
         let given = name.map(|name| format!(", and not {name}")).unwrap_or_default();
         ConnectorError::invalid(format!(
-            "'{prefix}message-class-name' is to be one of the definition's messages{given}: {}",
+            "'{prefix}message-class-name' must be one of the definition's messages{given}: {}",
             names.join(", ")
         ))
     })
@@ -83,7 +86,7 @@ fn is_class(message: &MessageDescriptor, class: &str) -> bool {
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     if !path.metadata()?.is_file() {
-        return Err(io::Error::other("it is no file"));
+        return Err(io::Error::other("it is not a file"));
     }
     let mut bytes = Vec::new();
     std::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
@@ -103,7 +106,8 @@ fn of_file(path: &Path) -> Result<(DescriptorPool, Option<String>), String> {
         let pool = DescriptorPool::decode(&read(path).map_err(|e| e.to_string())?[..]);
         let why = |e| {
             format!(
-                "it is no whole descriptor set, as `protoc --include_imports --descriptor_set_out` writes: {e}"
+                "it is not a complete descriptor set, as written by `protoc --include_imports \
+                 --descriptor_set_out`: {e}"
             )
         };
         return Ok((pool.map_err(why)?, None));
@@ -152,7 +156,7 @@ impl FileResolver for Files {
             read_text(&path).map_err(|e| wrong(e.to_string()))?
         };
         if depth(&text) > MAX_DEPTH {
-            return Err(wrong(format!("it has more than {MAX_DEPTH} braces within each other")));
+            return Err(wrong(format!("its braces are nested more than {MAX_DEPTH} deep")));
         }
         File::from_source(name, &text)
     }

@@ -1,4 +1,5 @@
-//! What no library writes, and what is wrong. `protobuf_tables.py` compares all types with Google's library.
+//! Tests unusual and malformed protobuf input that no library produces. `protobuf_tables.py` compares all
+//! types with Google's library.
 
 use std::collections::BTreeMap;
 
@@ -83,20 +84,20 @@ fn what_is_missing_or_wrong_is_said() {
     let cases: [(&[(&str, &str)], &str); 6] = [
         (
             &[("message-class-name", "com.acme.Order")],
-            "loads no class com.acme.Order, and needs the definition that it was made of. Add 'protobuf.schema-file'",
+            "cannot load the Java class com.acme.Order, and needs the definition that it was generated from. Add 'protobuf.schema-file'",
         ),
         (&[("schema", SCHEMA)], "one of the definition's messages: shop.Order, "),
         (&[("schema", "message A {\n int32 = 1; }")], "schema.proto:2:"),
         (&[("schema", "import \"other.proto\";")], "'other.proto' not found"),
-        (&[("schema", &deep)], "more than 32 braces"),
-        (&[("schema-file", "Cargo.toml")], "no whole descriptor set"),
+        (&[("schema", &deep)], "nested more than 32 deep"),
+        (&[("schema-file", "Cargo.toml")], "not a complete descriptor set"),
     ];
     for (given, said) in cases {
         let error = options(given).expect_err(said);
         assert!(error.contains(said), "{error}");
     }
     for (name, said) in [
-        ("ID", "has no field `ID`; it has id, steps"),
+        ("ID", "has no field `ID`; its fields are id, steps"),
         ("id", "shop.Order.id is read as INT, and not as STRING"),
     ] {
         let error = order().check(&[Field::new(name, DataType::string())]).expect_err(said).to_string();

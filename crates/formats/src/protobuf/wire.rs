@@ -1,4 +1,4 @@
-//! Protocol Buffers' encoding: each value stands behind the number of its field and how long it is.
+//! The Protocol Buffers wire format: each value follows a tag with its field number and wire type.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ pub(super) fn zigzag(number: i64) -> u64 {
     (number << 1 ^ number >> 63) as u64
 }
 
-/// A value as it is written: a number, or else where its bytes are.
+/// An undecoded field value: a number, or the range of its bytes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Raw {
     pub(super) wire_type: u8,
@@ -77,15 +77,17 @@ impl<'a> Input<'a> {
     pub(super) fn field(&mut self) -> Result<Option<(u32, Raw)>, &'static str> {
         let mut groups = 0usize;
         while !self.is_empty() {
-            let tag = u32::try_from(self.varint()?).map_err(|_| "a field has too large a number")?;
+            let tag = u32::try_from(self.varint()?).map_err(|_| "a field number is too large")?;
             match (tag >> 3, tag as u8 & 7) {
                 (0, _) => {
                     return Err(
-                        "a field has the number 0; a message with the header of a schema registry begins so",
+                        "a field has the number 0; the message may start with a schema registry header",
                     );
                 }
                 (_, BEGIN_GROUP) => groups += 1,
-                (_, END_GROUP) => groups = groups.checked_sub(1).ok_or("a group ends that has not begun")?,
+                (_, END_GROUP) => {
+                    groups = groups.checked_sub(1).ok_or("an end-group tag has no matching start")?
+                }
                 (number, wire_type) if groups == 0 => return Ok(Some((number, self.value(wire_type)?))),
                 (_, wire_type) => _ = self.value(wire_type)?,
             }

@@ -1,7 +1,8 @@
-//! Fetches from one broker, for as long as it leads something.
+//! The fetcher thread for one broker. It runs as long as the broker leads an assigned partition.
 //!
-//! Brokers fill an answer in the order of the request, up to a limit, and give a batch that is larger than what is asked for of a partition
-//! only if it is the first. So those partitions come first that have waited the longest for records, and all are read alike.
+//! A broker fills its response in request order, up to a size limit, and returns a batch above the
+//! per-partition limit only if it comes first. So the partitions that have waited longest are requested
+//! first, which keeps reading fair.
 
 use super::{Event, Fetched, Position, Shared, State};
 use crate::connection::Connection;
@@ -14,7 +15,7 @@ pub(super) fn fetch_all(shared: &Shared, broker: i32) {
     match fetch_from(shared, broker, &address) {
         Ok(()) => {}
         Err(error) if error.may_pass() => {
-            tracing::debug!("{error}; looking for the partitions' leaders again");
+            tracing::debug!("{error}; refreshing the partition leaders");
             shared.release(broker, error);
         }
         Err(error) => {
@@ -95,7 +96,9 @@ fn fetch_from(shared: &Shared, broker: i32, address: &str) -> Result<(), Error> 
             let next = match fetched.records.is_empty() {
                 true => None,
                 false => Some(next_offset(&fetched.records).ok_or_else(|| {
-                    Error::Malformed(format!("{place}, offset {offset}: a batch does not fit into an answer"))
+                    Error::Malformed(format!(
+                        "{place}, offset {offset}: a batch does not fit into a fetch response"
+                    ))
                 })?),
             };
             if !shared.state().take_answer(&wanted[at], next, &fetched) {

@@ -1,11 +1,12 @@
-//! Reads partitions in the background.
+//! A Kafka consumer that fetches partitions on background threads.
 //!
-//! - `steer`: the thread that finds out who leads which partition, and where in it to begin
-//! - `fetch`: a thread for each broker that leads some
+//! - `steer`: the control thread, which resolves partition leaders and start offsets
+//! - `fetch`: one fetcher thread per leader
 //!
-//! Invariants: the records of a partition arrive in their order, each once, and those of a topic that was made anew behind the event that
-//! says so. When whoever reads them is slow, nothing is fetched beyond a few answers. A partition that cannot be read holds up no other.
-//! All threads end soon after the [`Consumer`] is dropped.
+//! Invariants: a partition's records arrive in order and exactly once, and those of a recreated topic arrive
+//! after the event that reports the recreation. If the caller is slow, only a few responses are prefetched.
+//! An unavailable partition does not block the others. All threads exit soon after the [`Consumer`] is
+//! dropped.
 
 mod fetch;
 mod steer;
@@ -23,10 +24,10 @@ pub use crate::messages::Part;
 use crate::settings::Settings;
 use crate::{Error, TopicId, TopicPartition};
 
-/// Answers that wait to be read.
+/// Maximum number of prefetched responses.
 const WAITING: usize = 8;
 
-/// What has happened.
+/// An event from the consumer's background threads.
 #[derive(Debug)]
 pub enum Event {
     /// There are records.
@@ -76,10 +77,10 @@ pub struct Fetched {
     pub aborted: Vec<(i64, i64)>,
 }
 
-/// Finds the partitions that there are, each with an offset to begin at.
+/// A callback that discovers the existing partitions, each with its start offset.
 pub type Discover = Box<dyn Fn(&mut Client) -> Result<Vec<(TopicPartition, i64)>, Error> + Send>;
 
-/// Reads partitions.
+/// Consumes a set of partitions.
 pub struct Consumer {
     shared: Arc<Shared>,
     events: Receiver<Event>,
@@ -110,7 +111,7 @@ struct State {
     closed: bool,
 }
 
-/// What brokers do not have any more.
+/// Whether a topic or only a partition no longer exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Missing {
     Topic,
@@ -118,7 +119,7 @@ enum Missing {
     Partition,
 }
 
-/// How far a partition was read.
+/// The fetch position and state of a partition.
 #[derive(Debug, Clone)]
 struct Position {
     /// Or [`EARLIEST`] or [`LATEST`], until it has a leader.
@@ -257,7 +258,7 @@ impl Consumer {
             Ok(event) => Some(event),
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Disconnected) => {
-                Some(Event::Failed(Error::Malformed("the threads that read Kafka have ended".into())))
+                Some(Event::Failed(Error::Malformed("the Kafka consumer threads have exited".into())))
             }
         }
     }

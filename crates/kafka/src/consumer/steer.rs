@@ -1,4 +1,5 @@
-//! Finds out who leads which partition and where in it to begin, commits offsets, and looks for new partitions.
+//! The consumer's control thread: resolves partition leaders and start offsets, commits offsets, and
+//! discovers new partitions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -11,12 +12,12 @@ use crate::messages::Topic;
 use crate::settings::{Reset, Settings};
 use crate::{Code, Error, TopicPartition};
 
-/// What has waited for so long is told, again and again.
+/// A wait that lasts this long is reported, and then reported periodically.
 const TELL_AFTER: Duration = Duration::from_secs(4);
 const TELL_AGAIN: Duration = Duration::from_secs(30);
-/// Between two attempts to find what cannot be read for long.
+/// Maximum delay between leader lookups for a partition that stays unavailable.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// What cannot be looked for is looked for again after this, or sooner.
+/// Maximum delay before a failed partition discovery is retried.
 const DISCOVER_AGAIN: Duration = Duration::from_secs(30);
 
 type Sought = Vec<(TopicPartition, Position)>;
@@ -56,7 +57,8 @@ pub(super) fn steer(shared: &Arc<Shared>, discover: Option<&(Duration, Discover)
                     tracing::debug!("{error}");
                 }
                 Err(error) => shared.waits(format!(
-                    "{error}: the group shows an older position. The job itself goes by its checkpoints"
+                    "{error}: the group's committed offsets are stale. The job itself relies on its \
+                     checkpoints"
                 )),
             }
         }
@@ -75,7 +77,7 @@ pub(super) fn steer(shared: &Arc<Shared>, discover: Option<&(Duration, Discover)
                     shared.tell(Event::Partitions(partitions));
                 }
                 Err(error) if error.may_pass() => {
-                    shared.waits(format!("cannot look for new partitions: {error}"))
+                    shared.waits(format!("cannot discover new partitions: {error}"))
                 }
                 Err(error) => result = result.and(Err(error)),
             }
@@ -159,7 +161,7 @@ fn judge(state: &mut State, patience: Duration) -> Verdict {
     }
     let reason = state.trouble.as_ref().map_or_else(String::new, |error| format!("{error}; "));
     let all = state.partitions.len();
-    Verdict::Waits(format!("{reason}{waiting} of {all} partitions of this reader wait for it"))
+    Verdict::Waits(format!("{reason}{waiting} of {all} partitions of this reader are unavailable"))
 }
 
 /// Finds the leaders of partitions, and where to begin in those where it is not known.
@@ -262,8 +264,9 @@ fn leader(topic: Option<&Topic>, place: &TopicPartition) -> Result<i32, Error> {
 fn skip(shared: &Shared, partition: &TopicPartition, from: i64, to: i64) -> Result<(), Error> {
     if shared.settings.reset.is_none() {
         return Err(Error::Settings(format!(
-            "{partition}: offset {from} is not there any more, or not yet; the first one is {to}. Records were deleted before they were read, \
-             or the topic was made anew. Set 'properties.auto.offset.reset' = 'earliest' to go on with what there is"
+            "{partition}: offset {from} is out of range; the earliest offset is {to}. Records were \
+             deleted before they were read, or the topic was recreated. Set \
+             'properties.auto.offset.reset' = 'earliest' to continue with the available records"
         )));
     }
     shared.tell(Event::Skipped { partition: partition.clone(), from, to });

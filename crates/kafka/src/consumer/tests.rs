@@ -1,4 +1,4 @@
-//! A consumer beside a broker whose answers are made up, for what a real one cannot be made to say.
+//! Tests the consumer against a mock broker, for responses that a real broker cannot be made to send.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -277,7 +277,7 @@ fn records_that_are_gone_are_skipped_only_if_that_was_asked_for() {
     consumer.go_on(place(0), 2, Some(TopicId(7)), None);
     let failed = next(&consumer);
     assert!(
-        failed.contains("offset 2 is not there any more") && failed.contains("the first one is 5"),
+        failed.contains("offset 2 is out of range") && failed.contains("the earliest offset is 5"),
         "{failed}"
     );
     let consumer = broker.consumer(&[("auto.offset.reset", "earliest")]);

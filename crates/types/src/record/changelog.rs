@@ -1,4 +1,4 @@
-//! Rows that come, change and go.
+//! Changelog records: inserts, updates and deletes.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use super::Result;
 use crate::ConnectorError;
 use crate::row_kind::ROW_KIND_COLUMN;
 
-/// What happened to a row.
+/// The kind of change that a row represents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub enum RowKind {
     /// `+I`: it is new.
@@ -63,8 +63,8 @@ impl fmt::Display for RowKind {
     }
 }
 
-/// A change of a table: a row, and what happened to it. The type tells a stream of changes from a stream of rows, so
-/// that nobody counts a row that was taken back.
+/// A row together with its change kind. The type distinguishes a changelog stream from an append-only stream,
+/// so that retracted rows are not counted by mistake.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Changelog<T> {
     /// What happened.

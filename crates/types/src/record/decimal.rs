@@ -1,4 +1,4 @@
-//! DECIMAL as a Rust type, exact.
+//! An exact Rust type for DECIMAL.
 //!
 //! Invariant: the unscaled value has at most `P` digits.
 
@@ -16,7 +16,7 @@ use super::{DataType, FieldValue, NotNull, Result, TypeKind, mismatch, seen, typ
 use crate::ConnectorError;
 use crate::text::number::{Decimal as Parsed, parse_decimal, write_decimal_plain};
 
-/// `DECIMAL(P, S)`: `P` digits (1 to 38), `S` of them behind the point.
+/// `DECIMAL(P, S)`: `P` digits (1 to 38), `S` of them after the point.
 ///
 /// ```
 /// use streamkeeper_types::record::Decimal;
@@ -31,7 +31,7 @@ pub struct Decimal<const P: u8, const S: u8>(i128);
 
 impl<const P: u8, const S: u8> Decimal<P, S> {
     const LIMIT: i128 = {
-        assert!(P >= 1 && P <= 38 && S <= P, "DECIMAL(P, S) wants 1 <= P <= 38 and S <= P");
+        assert!(P >= 1 && P <= 38 && S <= P, "DECIMAL(P, S) requires 1 <= P <= 38 and S <= P");
         10i128.pow(P as u32)
     };
 

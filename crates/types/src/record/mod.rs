@@ -1,13 +1,13 @@
-//! Structs as rows: what `#[derive(Record)]` makes of a struct, and rows whose columns are known only at run time.
+//! Maps Rust structs to rows with `#[derive(Record)]`, and provides rows with a dynamic schema.
 //!
-//! Invariant: what [`Record::to_batch`] wrote, [`Record::from_batch`] reads back, but for what a column's type cannot hold
+//! Invariant: what [`Record::to_batch`] wrote, [`Record::from_batch`] reads back, except for lost precision
 //! (see the table). The types and the nulls of a batch are checked once for each column, and no value is boxed.
 //!
-//! - [`Record`]: a struct whose fields are columns; [`FieldValue`]: what a field can be
+//! - [`Record`]: a struct whose fields are columns; [`FieldValue`]: the trait of field types
 //! - `scalar`, `temporal`, `nested`, [`Decimal`]: the types of fields
 //! - [`Row`] and [`Value`]: a row without a struct
-//! - [`RowKind`] and [`Changelog`]: rows that come, change and go
-//! - [`TableRow`] and [`StreamRow`]: what all kinds of rows have in common, for who reads a query or makes a table
+//! - [`RowKind`] and [`Changelog`]: changelog rows
+//! - [`TableRow`] and [`StreamRow`]: the row types of query results, and of streams that become tables
 //!
 //! | Rust | Flink |
 //! |---|---|
@@ -18,8 +18,8 @@
 //! | `Vec<u8>` | BYTES |
 //! | [`Decimal<P, S>`](Decimal) | DECIMAL(P, S) |
 //! | `chrono::NaiveDate` | DATE |
-//! | `chrono::NaiveTime` | TIME(3): what is finer than a millisecond is cut |
-//! | `chrono::NaiveDateTime` | TIMESTAMP(9), or of the precision that `#[record(precision = …)]` gives; the rest is cut |
+//! | `chrono::NaiveTime` | TIME(3): truncated to milliseconds |
+//! | `chrono::NaiveDateTime` | TIMESTAMP(9), or of the precision that `#[record(precision = …)]` sets; the rest is truncated |
 //! | `chrono::DateTime<Utc>` | TIMESTAMP_LTZ, of the same precisions |
 //! | `Vec<T>` | ARRAY |
 //! | `BTreeMap<K, V>`, `HashMap<K, V>` | MAP |
@@ -54,10 +54,10 @@ type Timestamp = i64;
 
 type Result<T> = std::result::Result<T, ConnectorError>;
 
-/// What a field of a [`Record`] can be: how it becomes a column, and is read from one.
+/// A type that can be a field of a [`Record`]: defines how it is written to and read from a column.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a field of a record",
-    label = "no column type holds this",
+    label = "no column type can hold this type",
     note = "supported: bool, i8, i16, i32, i64, f32, f64, String, Vec<u8>, Decimal<P, S>, chrono's NaiveDate, NaiveTime, \
             NaiveDateTime and DateTime<Utc>, Vec<T>, BTreeMap<K, V>, HashMap<K, V>, Option<T>, and structs that derive \
             Record"
@@ -88,16 +88,16 @@ pub trait FieldValue: Sized {
     fn read(reader: &Self::Reader, row: usize) -> Self;
 }
 
-/// A [`FieldValue`] that is never NULL: all but `Option`.
+/// A [`FieldValue`] that is never NULL: any except `Option`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can be NULL, which is not possible here",
-    note = "a field that is a key, the key of a map and what is in an Option must be NOT NULL"
+    note = "a key field, a map key and the content of an Option must be NOT NULL"
 )]
 pub trait NotNull: FieldValue {}
 
 /// A struct whose fields are the columns of a table.
 ///
-/// Derive it, with `use streamkeeper::prelude::*`; what the attributes mean is written there.
+/// Derive it with `use streamkeeper::prelude::*`; the derive macro documents the attributes.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is neither a record nor a field of one",
     note = "write `#[derive(Record)]` above a struct to make it one; its fields can be bool, i8, i16, i32, i64, f32, f64, \
@@ -191,7 +191,7 @@ pub mod derive {
     /// Compiles only for a type that can be (part of) a key.
     pub const fn assert_key<T: NotNull>() {}
 
-    /// What derived code returns.
+    /// The result type of derived code.
     pub type Columns<T> = std::result::Result<T, ConnectorError>;
 }
 

@@ -1,4 +1,4 @@
-//! Fields made of others: `Option`, ARRAY, MAP and ROW.
+//! Nested field types: `Option`, ARRAY, MAP and ROW.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, Hash};
@@ -116,7 +116,7 @@ pub(super) fn write_row<'a, R: Record + 'a>(
     Ok(Arc::new(StructArray::try_new(arrow_fields, columns, nulls).map_err(arrow)?))
 }
 
-/// The elements of a list's rows, and for each row where they begin among them.
+/// The elements of a list column, with each row's start offset.
 #[derive(Debug)]
 pub struct Elements<R> {
     offsets: Vec<i32>,

@@ -1,6 +1,6 @@
-//! A row whose columns are known only at run time.
+//! A row with a dynamic schema, whose columns are known only at run time.
 //!
-//! Invariant: rows of one batch share their columns' names.
+//! Invariant: the rows of one batch share their column names.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub struct Row {
     values: Vec<Value>,
 }
 
-/// How a column of a row is named: by its name or its position.
+/// Identifies a column of a row by name or position.
 pub trait ColumnRef: fmt::Display {
     /// Its position in `names`.
     fn find(&self, names: &[String]) -> Option<usize>;
@@ -78,7 +78,7 @@ impl Row {
     pub fn from_batch(batch: &RecordBatch, names: &Arc<[String]>) -> Result<Vec<Self>> {
         if batch.num_columns() < names.len() {
             return Err(ConnectorError::invalid(format!(
-                "rows of {} columns are wanted, but the batch has {}",
+                "expected rows of {} columns, but the batch has {}",
                 names.len(),
                 batch.num_columns()
             )));
@@ -142,7 +142,7 @@ fn read_names<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result
     }))
 }
 
-/// What a [`Value`] can be taken as.
+/// A type that a [`Value`] can be converted to.
 #[diagnostic::on_unimplemented(message = "`{Self}` cannot be read from a row")]
 pub trait FromValue: Sized {
     /// The value, when it is of this type.

@@ -1,4 +1,4 @@
-//! Fields of one value each: numbers, BOOLEAN, STRING and BYTES.
+//! Scalar field types: numbers, BOOLEAN, STRING and BYTES.
 
 use std::sync::Arc;
 

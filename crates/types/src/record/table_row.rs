@@ -1,4 +1,4 @@
-//! What a stream consists of that becomes a table, or that a query's rows become.
+//! Traits for the element types of streams that are converted to or from tables.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use crate::ConnectorError;
 use crate::row_kind::ROW_KIND_COLUMN;
 use crate::schema::{Field, to_arrow_schema};
 
-/// What a query's rows become: a [`Record`], whose fields the query must have; a [`Row`], which takes what comes; or a
-/// [`Changelog`] of one of them.
+/// The element type of a query result: a [`Record`], whose fields the query must have; a [`Row`], which
+/// accepts any columns; or a [`Changelog`] of either.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be made of a table's row",
+    message = "`{Self}` cannot be created from a table's row",
     note = "write `#[derive(Record)]` above the struct, or use `Row`, or a `Changelog` of either"
 )]
 pub trait TableRow: Sized {
-    /// It says what happened to the row, so a query may update rows that it gave before.
+    /// Whether the type carries a row kind, so that the query may update earlier rows.
     const CHANGELOG: bool;
 
     /// The columns that the query must have; `None`: any.
@@ -70,7 +70,7 @@ impl<T: TableRow> TableRow for Changelog<T> {
     }
 }
 
-/// What a stream consists of that becomes a table: a [`Record`], or a [`Changelog`] of records.
+/// The element type of a stream that is converted to a table: a [`Record`], or a [`Changelog`] of records.
 #[diagnostic::on_unimplemented(
     message = "a stream of `{Self}` is not a table",
     note = "write `#[derive(Record)]` above the struct; a table that changes is a stream of `Changelog<…>`"
@@ -79,7 +79,7 @@ pub trait StreamRow: Sized {
     /// The record: its fields are the table's columns.
     type Record: Record;
 
-    /// There is a row kind behind the columns.
+    /// Whether a row kind column follows the other columns.
     const CHANGELOG: bool;
 
     /// The columns, and the row kind.

@@ -1,6 +1,7 @@
-//! Fields that are dates and times, as chrono has them.
+//! Date and time field types, using chrono.
 //!
-//! Invariant: a value is cut to its column's precision towards the past, as Flink cuts it; it is never rounded.
+//! Invariant: a value is truncated toward the past to its column's precision, as in Flink; it is never
+//! rounded.
 
 use std::sync::Arc;
 
@@ -24,7 +25,8 @@ const MILLIS_PER_DAY: i32 = 86_400_000;
 /// A time that records can be ordered by.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be the event time of a record",
-    note = "`#[record(rowtime)]` wants a chrono::NaiveDateTime (TIMESTAMP) or a chrono::DateTime<Utc> (TIMESTAMP_LTZ)"
+    note = "`#[record(rowtime)]` requires a chrono::NaiveDateTime (TIMESTAMP) or a chrono::DateTime<Utc> \
+     (TIMESTAMP_LTZ)"
 )]
 pub trait EventTime: NotNull {
     /// Milliseconds since the epoch; for a time without a zone, as if it were of UTC.
@@ -43,7 +45,7 @@ pub fn with_precision<T: EventTimeOrOption>(precision: u8) -> DataType {
     DataType { kind, ..data_type }
 }
 
-/// A timestamp, or an `Option` of one: what has a precision.
+/// A timestamp or an `Option` of one: the types that have a precision.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no precision",
     note = "`#[record(precision = …)]` is for chrono::NaiveDateTime, chrono::DateTime<Utc> and an Option of them"

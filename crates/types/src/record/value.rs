@@ -163,7 +163,7 @@ fn read_column(column: &ArrayRef, push: impl FnMut(usize, Value)) -> Result<()> 
             let mut rows = read_rows(column.as_struct().columns(), &names, column.len())?;
             each(column, push, |row| Ok(V::Row(Row::of(names.clone(), std::mem::take(&mut rows[row])))))
         }
-        other => Err(ConnectorError::invalid(format!("no Flink type is held by Arrow's {other}"))),
+        other => Err(ConnectorError::invalid(format!("the Arrow type {other} has no Flink type"))),
     }
 }
 

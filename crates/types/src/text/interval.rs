@@ -1,4 +1,4 @@
-//! Intervals as Java's `Duration` and `Period` write them.
+//! Formats intervals like Java's `Duration` and `Period`.
 
 /// `PT26H3M4.005S` of milliseconds.
 pub fn duration(milliseconds: i64) -> String {

@@ -1,4 +1,4 @@
-//! Values from and to text, as Java and Flink write them. Shared by all formats.
+//! Parses and formats values as Java and Flink do. Shared by all formats.
 pub mod interval;
 pub mod number;
 pub mod time;

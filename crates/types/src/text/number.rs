@@ -1,4 +1,4 @@
-//! Integers, decimals and floating point numbers as Java reads and writes them.
+//! Parses and formats integers, decimals and floating point numbers as Java does.
 
 use std::io::Write;
 
@@ -69,7 +69,7 @@ pub fn parse_f32(text: &[u8]) -> Option<f32> {
     std::str::from_utf8(number).ok()?.parse().ok()
 }
 
-/// A number that has the form of a decimal, at the given precision and scale.
+/// The result of parsing a well-formed decimal at a given precision and scale.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Decimal {
     /// The unscaled value, rounded half up.

@@ -1,7 +1,7 @@
-//! Dates, times and timestamps from and to text.
+//! Parses and formats dates, times and timestamps.
 //!
-//! As Java's formatters in their default (smart) mode: a 30th of February is the month's last day, and `24:00:00` is
-//! the midnight that follows.
+//! Parsing follows Java's default (smart) resolver: February 30 is the last day of the month, and `24:00:00`
+//! is the following midnight.
 
 /// Days since 1970-01-01 of a proleptic Gregorian date.
 #[inline]

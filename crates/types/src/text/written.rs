@@ -1,10 +1,12 @@
-//! Numbers and times as people, spreadsheets and programs write them, turned into the one form that the formats read.
+//! Normalizes localized numbers and dates, as written by people, spreadsheets and programs, to the form that
+//! the formats parse.
 //!
-//! Invariant: a text becomes another one only if nothing of it is lost but the sign of a currency, a percent sign, and marks between digits.
+//! Invariant: a value is rewritten only if nothing is lost except a currency symbol, a percent sign and digit
+//! group separators.
 
 use super::time::days_from_civil;
 
-/// How the numbers and dates of a text are written; `None`: as programs do.
+/// The number and date notation of a text; `None` means the standard machine-readable form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Written {
     /// What stands before the fraction of a number.
@@ -19,7 +21,8 @@ impl Written {
     }
 }
 
-/// In which order a date of three numbers has them. With points it is always the day that comes first, and with four digits the year.
+/// The order of the three numbers in a date. A date with dots always starts with the day, and a four-digit
+/// first number is always the year.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DateOrder {
     Ymd,
@@ -35,10 +38,10 @@ impl DateOrder {
     }
 }
 
-/// What a number counts, if it says so: `%`, or a currency by its code.
+/// The unit of a number, if it has one: `%` or a currency code.
 pub type Unit = Option<&'static str>;
 
-/// Signs of currencies, and which one each stands for.
+/// Currency symbols and their codes.
 const CURRENCIES: [(&str, &str); 40] = [
     ("€", "EUR"),
     ("EUR", "EUR"),

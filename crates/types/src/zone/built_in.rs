@@ -1,4 +1,4 @@
-//! The rules that the program itself has, for systems without time zone data.
+//! Built-in time zone rules, for systems without time zone data.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, PoisonError};

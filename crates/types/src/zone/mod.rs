@@ -1,7 +1,7 @@
-//! Time zones by the names and offsets that Java takes, with the rules that this machine knows.
+//! Time zones, by the names and offsets that Java accepts, with the rules of this machine.
 //!
-//! Invariant: a zone's rules are read once in the life of a process, from the system's time zone data; a release of those
-//! that is older than the built-in one, or missing, is not used.
+//! Invariant: a zone's rules are read once per process, from the system's time zone data, unless that is
+//! missing or older than the built-in data.
 
 mod built_in;
 mod posix;
@@ -19,7 +19,7 @@ use crate::text::time::DAY_MS;
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// Which time clocks show at an instant.
+/// A time zone: a fixed offset, or a named zone with rules.
 #[derive(Clone, Copy)]
 pub struct Zone(Kind);
 
@@ -30,7 +30,7 @@ enum Kind {
     Ruled(&'static Rules),
 }
 
-/// A text that names no time zone.
+/// The error for an invalid time zone name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("it must be a zone such as Europe/Berlin, or an offset such as GMT+08:00")]
 pub struct UnknownZone;
@@ -218,7 +218,7 @@ fn offset(name: &str, most: i64) -> Option<i64> {
     (offset <= most).then_some(sign * offset)
 }
 
-/// Java's old names.
+/// Java's legacy short zone ids.
 const SHORT: &[(&str, &str)] = &[
     ("ACT", "Australia/Darwin"),
     ("AET", "Australia/Sydney"),

@@ -1,4 +1,5 @@
-//! The rule by which a zone's clocks change in each year to come, as POSIX writes it: `CET-1CEST,M3.5.0,M10.5.0/3`.
+//! Parses and evaluates POSIX time zone rules for future daylight saving transitions:
+//! `CET-1CEST,M3.5.0,M10.5.0/3`.
 
 use crate::text::time::{days_from_civil, days_in_month};
 
@@ -16,7 +17,7 @@ struct Summer {
     end: Change,
 }
 
-/// When clocks change: a day, and seconds from its start, by the clock until then.
+/// A transition: a day, and seconds since its start in the local time before the transition.
 struct Change {
     day: Day,
     time: i64,

@@ -1,6 +1,7 @@
-//! A zone's rules: when its offset changes, as a table; read from a file of the system's time zone data (TZif, RFC 9636).
+//! A time zone's table of offset transitions, parsed from a file of the system's time zone data (TZif, RFC
+//! 9636).
 //!
-//! Invariant: nothing in a file is taken without a check of its length, and no file is larger than [`MAX_BYTES`].
+//! Invariant: every read from a file is bounds-checked, and no file is larger than [`MAX_BYTES`].
 
 use super::posix::Rule;
 use crate::text::time::{DAY_MS, civil_from_days, days_from_civil};
@@ -10,7 +11,7 @@ pub(super) const MAX_BYTES: usize = 64 << 10;
 /// The calendar repeats itself after so many milliseconds: 400 years, a whole number of weeks.
 const CYCLE_MS: i64 = 146_097 * DAY_MS;
 
-/// All in milliseconds.
+/// A zone's transitions and offsets, in milliseconds.
 pub(super) struct Rules {
     pub(super) name: String,
     /// Ascending; the first is the start of time.
@@ -21,7 +22,7 @@ pub(super) struct Rules {
     pub(super) repeats_from: i64,
 }
 
-/// Instants with one offset, all in milliseconds.
+/// A range of instants with the same offset, in milliseconds.
 #[derive(Clone, Copy)]
 pub(super) struct Span {
     pub(super) from: i64,
@@ -101,7 +102,7 @@ impl Rules {
     }
 }
 
-/// What a part of the file holds.
+/// The element counts in a TZif header.
 struct Header {
     ut_flags: usize,
     standard_flags: usize,

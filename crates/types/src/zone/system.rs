@@ -1,4 +1,4 @@
-//! The system's time zone data: a file for each zone, read when it is first asked for.
+//! Loads the system's time zone data: one file per zone, read on first use.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -7,7 +7,7 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 
 use super::rules::{MAX_BYTES, Rules};
 
-/// Names that are kept, with their rules or the fact that there are none. There are about 600.
+/// Maximum number of cached names, including those without rules. About 600 zones exist.
 const MAX_NAMES: usize = 2000;
 
 static KNOWN: LazyLock<Mutex<HashMap<String, Option<&'static Rules>>>> = LazyLock::new(Mutex::default);
@@ -44,7 +44,7 @@ pub(super) fn read(directory: &Path, name: &str) -> Option<Rules> {
     let rules = if bytes.len() > MAX_BYTES { None } else { Rules::read(name, &bytes) };
     if rules.is_none() {
         tracing::warn!(
-            "{} holds no time zone that can be read; the built-in rules are used for {name}",
+            "{} is not a readable time zone file; the built-in rules are used for {name}",
             directory.join(name).display()
         );
     }

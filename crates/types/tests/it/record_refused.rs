@@ -124,7 +124,7 @@ fn values_that_a_type_does_not_hold_are_refused_both_ways() {
         v: NaiveDate,
     }
     let days: ArrayRef = Arc::new(Date32Array::from(vec![0, i32::MAX]));
-    assert_eq!(refused::<Day>(days), "column `v`: day 2147483647 is beyond what DATE NOT NULL holds");
+    assert_eq!(refused::<Day>(days), "column `v`: day 2147483647 is out of range for DATE NOT NULL");
 
     #[derive(Debug, Record)]
     struct Price {
@@ -143,7 +143,7 @@ fn values_that_a_type_does_not_hold_are_refused_both_ways() {
     );
     assert_eq!(
         refused::<Price>(prices(4, 2, 10_000)),
-        "column `v`: 100.00 is beyond what DECIMAL(4, 2) NOT NULL holds"
+        "column `v`: 100.00 is out of range for DECIMAL(4, 2) NOT NULL"
     );
     assert_eq!(Price::from_batch(&batch(vec![("v", prices(3, 2, 100))])).unwrap()[0].v.to_string(), "1.00");
 
@@ -155,7 +155,7 @@ fn values_that_a_type_does_not_hold_are_refused_both_ways() {
     let e = Instants::to_batch(&[Instants { v: BTreeMap::from([(1, late)]) }]).unwrap_err();
     assert_eq!(
         e.to_string(),
-        "column `v[value]`: +36812-02-20 00:36:16 UTC is beyond what TIMESTAMP_LTZ(9) NOT NULL holds"
+        "column `v[value]`: +36812-02-20 00:36:16 UTC is out of range for TIMESTAMP_LTZ(9) NOT NULL"
     );
 }
 
@@ -164,7 +164,7 @@ fn a_decimal_keeps_to_its_digits() {
     assert!(Decimal::<4, 2>::new(9_999).is_some());
     assert!(Decimal::<4, 2>::new(10_000).is_none());
     assert!(
-        "100".parse::<Decimal<4, 2>>().unwrap_err().to_string().contains("beyond what DECIMAL(4, 2) holds")
+        "100".parse::<Decimal<4, 2>>().unwrap_err().to_string().contains("out of range for DECIMAL(4, 2)")
     );
     assert_eq!("1.005".parse::<Decimal<4, 2>>().unwrap().to_string(), "1.01");
     assert!("1,5".parse::<Decimal<4, 2>>().is_err());
@@ -180,7 +180,7 @@ fn a_decimal_keeps_to_its_digits() {
 fn rows_need_their_columns() {
     let names: Arc<[String]> = Arc::from(["a".to_owned(), "b".to_owned()]);
     let e = Row::from_batch(&batch(vec![("a", Arc::new(Int64Array::from(vec![1])))]), &names).unwrap_err();
-    assert_eq!(e.to_string(), "rows of 2 columns are wanted, but the batch has 1");
+    assert_eq!(e.to_string(), "expected rows of 2 columns, but the batch has 1");
     let row = Row::new(["a"], [streamkeeper_types::record::Value::Null]);
     assert_eq!(row.get::<i64>("b").unwrap_err().to_string(), "there is no column `b`; the columns are: a");
     assert_eq!(row.get::<i64>(1).unwrap_err().to_string(), "there is no column `1`; the columns are: a");

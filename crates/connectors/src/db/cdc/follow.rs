@@ -1,5 +1,6 @@
-//! The thread that reads tables and follows their log. It tells rows together with how far it has come, so that both are in the same
-//! checkpoint or in none. What was lost with a connection is read again from there.
+//! The background thread that snapshots tables and then streams their change log. It emits rows together with
+//! its progress, so a checkpoint contains either both or neither. After a lost connection, reading resumes
+//! from that progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,12 +13,12 @@ use serde::de::DeserializeOwned;
 use streamkeeper_dataflow::OperatorResult;
 use streamkeeper_dataflow::channel::Signal;
 
-/// Some tables of a database, and their log.
+/// The captured tables of a database, and their change log (WAL or binlog).
 pub(crate) trait Log: Send + Sync + 'static {
     /// How far they were read, as checkpoints have it.
     type Progress: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send;
 
-    /// Of the thread.
+    /// The name of the reader thread.
     const NAME: &str;
 
     /// Connects, and reads on from `told`, which follows what is sent, until nobody wants more.
@@ -43,13 +44,13 @@ pub(crate) trait Log: Send + Sync + 'static {
     }
 }
 
-/// Rows, and how far was read with them.
+/// A batch of rows, and the progress after it.
 pub(crate) struct Event<P> {
     pub(crate) batch: Option<RecordBatch>,
     pub(crate) progress: P,
 }
 
-/// What the reader tells its thread.
+/// Signals from the source reader to its background thread: the confirmed position, and whether to stop.
 #[derive(Default)]
 pub(crate) struct Wishes {
     /// Complete checkpoints need nothing of the log before this place.
@@ -64,7 +65,7 @@ impl Wishes {
     }
 }
 
-/// Where rows go.
+/// The channel through which the background thread emits rows.
 pub(crate) struct Outlet<P> {
     pub(crate) events: SyncSender<OperatorResult<Event<P>>>,
     pub(crate) waker: Arc<Signal>,
@@ -119,7 +120,7 @@ pub(super) fn run<L: Log>(log: &L, mut told: L::Progress, outlet: Outlet<L::Prog
             break;
         }
         attempts += 1;
-        tracing::warn!("{error}; connecting again");
+        tracing::warn!("{error}; reconnecting");
         std::thread::sleep(Duration::from_millis(500) * attempts);
     }
     let waker = Arc::clone(&outlet.waker);

@@ -1,8 +1,8 @@
-//! What the connectors have in common that read tables and then a database's log: `postgres-cdc` and `mysql-cdc`.
+//! Code shared by the change data capture (CDC) connectors `postgres-cdc` and `mysql-cdc`.
 //!
-//! - `follow`: the thread that reads, and tries again
-//! - `source`: hands its batches over, and has its progress in checkpoints
-//! - `rows`: collects changes with their metadata
+//! - `follow`: the background thread that reads, with retries
+//! - `source`: emits that thread's batches, and checkpoints its progress
+//! - `rows`: buffers changes with their metadata
 
 mod follow;
 mod rows;
@@ -15,11 +15,11 @@ pub(crate) use follow::{Log, Outlet, Wishes};
 pub(crate) use rows::{Rows, Wanted, metadata_type};
 pub(crate) use source::CdcSource;
 
-/// An option of both.
+/// The append-only option, shared by both CDC connectors.
 pub(crate) const APPEND_ONLY: Declared = flag(
     "scan.read-changelog-as-append-only.enabled",
     "`false`",
-    "every change is a new row; the metadata `row_kind` tells which",
+    "emits every change as an insert; the `row_kind` metadata column has the original kind",
 );
 
 pub(crate) fn is_append_only(given: &Given) -> bool {

@@ -1,4 +1,4 @@
-//! Collects changes into batches of a table's columns, with what is known of each beside its values.
+//! Buffers change events into record batches with the table's physical and metadata columns.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use streamkeeper_types::schema::{DataType, Field, TypeKind, to_arrow_schema};
 
 use crate::api::table::{ScanRequest, TableDescriptor, UNCHANGED_COLUMN};
 
-/// What is known of a row beside what is in it.
+/// A metadata column of a CDC table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Metadata {
     Table,
@@ -50,7 +50,7 @@ pub(crate) fn metadata_type(key: &str) -> Option<DataType> {
     Some(DataType::from(kind).not_null())
 }
 
-/// What is read of each row.
+/// The physical and metadata columns to read from each change.
 #[derive(Debug, Clone)]
 pub(crate) struct Wanted {
     /// Those of the table, and behind them what else.
@@ -86,7 +86,7 @@ impl Wanted {
                     let column = &table.metadata_columns[number];
                     let known = Metadata::of(&column.key).ok_or_else(|| {
                         let (key, name) = (&column.key, &table.name);
-                        ConnectorError::invalid(format!("there is no metadata '{key}' (table `{name}`)"))
+                        ConnectorError::invalid(format!("unknown metadata key '{key}' (table `{name}`)"))
                     })?;
                     places.push((true, metadata.len()));
                     metadata.push((known, Field::new(&column.name, column.data_type.clone())));
@@ -101,7 +101,7 @@ impl Wanted {
     }
 }
 
-/// Collects rows.
+/// Builds record batches from change events.
 pub(crate) struct Rows {
     pub(crate) wanted: Arc<Wanted>,
     pub(crate) columns: Vec<Column>,

@@ -1,4 +1,5 @@
-//! One reader follows the log, for it has an order; the others end at once.
+//! The CDC source. The change log is ordered, so a single subtask reads it; the other subtasks finish
+//! immediately.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -73,9 +74,8 @@ impl<P> Drop for Following<P> {
 
 impl<L: Log> SourceReader<RecordBatch> for Reader<L> {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
-        let progress: L::Progress = serde_json::from_slice(&split.payload).map_err(|e| {
-            OperatorError::fatal(format!("split {} is not one of a database's log: {e}", split.id))
-        })?;
+        let progress: L::Progress = serde_json::from_slice(&split.payload)
+            .map_err(|e| OperatorError::fatal(format!("split {} is not a CDC split: {e}", split.id)))?;
         let (send, events) = sync_channel(4);
         let wishes = Arc::new(Wishes::default());
         let outlet = Outlet {

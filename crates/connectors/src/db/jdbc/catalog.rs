@@ -1,4 +1,5 @@
-//! The catalog of `'type' = 'jdbc'`: the databases of a server, and their tables as those of the connector. It changes nothing there.
+//! The read-only catalog of `'type' = 'jdbc'`: exposes a server's databases, and their tables as `jdbc`
+//! connector tables.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use crate::db::{Failure, Role};
 
 type Rows = Vec<Vec<Option<String>>>;
 
-/// What a server has for itself.
+/// MySQL's system databases.
 const MYSQL_OWN: [&str; 4] = ["information_schema", "mysql", "performance_schema", "sys"];
 /// Tables, also partitioned and foreign ones, and views.
 const POSTGRES_TABLES: &str = "pg_catalog.pg_class AS t JOIN pg_catalog.pg_namespace AS s ON s.oid = t.relnamespace \
@@ -58,7 +59,9 @@ impl JdbcCatalog {
 
     fn url(&self, database: &str) -> Result<String, ConnectorError> {
         if database.contains(['/', '?', '%', '@', '#']) {
-            return Err(ConnectorError::invalid(format!("a URL cannot name the database `{database}`")));
+            return Err(ConnectorError::invalid(format!(
+                "the database name `{database}` cannot be used in a JDBC URL"
+            )));
         }
         Ok(format!("{}/{database}{}", self.server, self.parameters))
     }
@@ -165,8 +168,9 @@ impl ExternalCatalog for JdbcCatalog {
             let kind = if self.is_mysql() { mysql_type(stored) } else { postgres_type(stored) };
             let kind = kind.ok_or_else(|| {
                 ConnectorError::invalid(format!(
-                    "column `{column}` of `{name}` is of type {stored}, which has no type here: declare a TEMPORARY table with \
-                     'connector' = 'jdbc', without the column or with it as STRING"
+                    "column `{column}` of `{name}` is of type {stored}, which is not supported: \
+                     declare a TEMPORARY table with 'connector' = 'jdbc', without the column or with \
+                     it as STRING"
                 ))
             })?;
             let field = Field::new(column, DataType { kind, nullable: text(2) != "NO" });
@@ -188,8 +192,8 @@ impl ExternalCatalog for JdbcCatalog {
 
     fn change(&self, _: &str, _: Change<'_>) -> Result<(), ConnectorError> {
         Err(ConnectorError::invalid(
-            "a catalog of 'type' = 'jdbc' shows what a server has, and changes nothing: do that with the database's own client. Tables of \
-             other connectors are TEMPORARY here",
+            "a catalog of 'type' = 'jdbc' is read-only: use the database's own client to change it. \
+             Declare tables of other connectors as TEMPORARY",
         ))
     }
 }

@@ -1,8 +1,9 @@
-//! What a query wants of a table's rows, told to the database. Does no I/O.
+//! Filter pushdown: translates a query's filters into SQL conditions for the database. Does no I/O.
 //!
-//! Invariant: the database gives all rows that the query wants. It may give others, since the query looks at each again. So a condition is sent only
-//! if the type that the column has there is known to have the values in the same order, and rather as a range that is a little too wide: what is read
-//! may have fewer digits than what is stored.
+//! Invariant: the database returns every row that matches the filter. It may return more, because the query
+//! evaluates the filter again. So a condition is pushed down only if the column's database type is known to
+//! order values in the same way, and ranges are widened slightly, because the value read may have fewer
+//! digits than the value stored.
 
 use std::fmt;
 
@@ -14,12 +15,13 @@ use streamkeeper_types::schema::Field;
 use streamkeeper_types::text::number::write_decimal_plain;
 use streamkeeper_types::text::time::{TimestampFormat, from_epoch, write_date, write_timestamp};
 
-/// Days from 1970 between which times are written, and read, as they are: [`Infinity`](streamkeeper_formats::infinity::Infinity) changes others.
+/// The range of epoch days in which timestamps are written and read unchanged.
+/// [`Infinity`](streamkeeper_formats::infinity::Infinity) maps those outside it.
 const USUAL_DAYS: std::ops::Range<i64> = -719_161..2_932_896;
-/// The same for a column that counts nanoseconds in 64 bits.
+/// The corresponding range for a column of 64-bit nanosecond timestamps.
 const USUAL_NANOSECOND_DAYS: std::ops::Range<i64> = -106_000..106_000;
 
-/// A value that a column is compared with. Checkpoints have those of keys.
+/// A constant that a column is compared with. Key values are stored in checkpoints in this form.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) enum Constant {
     Integer(i64),
@@ -44,13 +46,13 @@ pub(super) struct Condition {
     pub(super) constant: Constant,
 }
 
-/// How a column is stored, as the database says.
+/// A column's type and collation in the database.
 pub(super) struct Stored<'a> {
     pub(super) data_type: &'a str,
     pub(super) collation: Option<&'a str>,
 }
 
-/// How the database finds what a column has in common with a constant.
+/// SQL expressions for a column, and for the lower and upper bound of the values that may equal a constant.
 pub(super) struct Range {
     /// What is compared.
     pub(super) column: String,

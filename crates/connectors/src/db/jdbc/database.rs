@@ -1,4 +1,4 @@
-//! A table of a database: where it is, how its columns are written in SQL, and how its rows are read.
+//! A database table: its connection settings, the SQL for its columns, and the decoding of its rows.
 
 use std::sync::Arc;
 
@@ -21,10 +21,10 @@ use crate::db::Failure;
 use crate::db::mysql::client as mysql;
 use crate::db::postgres::client as postgres;
 
-/// Rows are decoded as soon as they have so many bytes.
+/// Buffered rows are decoded when they reach this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A table of a database.
+/// A table in a database, with the dialect used to access it.
 #[derive(Clone)]
 pub(super) struct Database {
     pub(super) dialect: Arc<dyn Dialect>,
@@ -60,13 +60,13 @@ impl Database {
         };
         let (dialect, ignored) = found.map_err(|expected| options.invalid("url", &hidden(url), &expected))?;
         for parameter in ignored {
-            options.warn(format_args!("'{parameter}' in its URL changes nothing here"));
+            options.warn(format_args!("the URL parameter '{parameter}' has no effect"));
         }
         let name = options.required("table-name")?;
         let name = name.split('.').map(|part| dialect.quoted(part)).collect::<Vec<_>>().join(".");
         if let Some(column) = table.columns.iter().find(|column| !is_supported(&column.data_type.kind)) {
             return Err(ConnectorError::invalid(format!(
-                "table `{}`: connector 'jdbc' has no form for column `{}` of type {}",
+                "table `{}`: connector 'jdbc' does not support column `{}` of type {}",
                 table.name, column.name, column.data_type
             )));
         }
@@ -147,9 +147,9 @@ impl Database {
 /// What helps where a value is not one of its column's type.
 fn advice(reason: &str) -> &'static str {
     if reason.contains("-00") && reason.contains("(yyyy-MM-dd") {
-        "; with zeroDateTimeBehavior=CONVERT_TO_NULL in the URL it is NULL"
+        "; set zeroDateTimeBehavior=CONVERT_TO_NULL in the URL to read it as NULL"
     } else if reason.contains("'NaN'") || reason.contains("nfinity'") {
-        "; a DOUBLE holds it"
+        "; declare the column as DOUBLE to read it"
     } else {
         ""
     }

@@ -1,4 +1,4 @@
-//! What differs between databases.
+//! The JDBC dialect interface, which abstracts over the differences between databases.
 
 use arrow::array::RecordBatch;
 use streamkeeper_formats::codec::Encoder;
@@ -7,7 +7,7 @@ use streamkeeper_types::schema::Field;
 use super::condition::{Constant, Range, Stored};
 use crate::db::Failure;
 
-/// A kind of database, and one of them.
+/// The SQL dialect of a database, together with the address of one server.
 pub(super) trait Dialect: Send + Sync {
     fn connect(&self) -> Result<Box<dyn Session>, Failure>;
 
@@ -33,7 +33,7 @@ pub(super) trait Dialect: Send + Sync {
     fn encoder(&self, columns: &[Field]) -> Box<dyn Encoder>;
 }
 
-/// A connection. After a failure it is of no more use.
+/// A database connection. It must be discarded after an error.
 pub(super) trait Session: Send {
     /// Gives the rows of a query for these columns, each a line of CSV, as long as they are taken. If one is not, the connection is of no
     /// more use.
@@ -67,7 +67,7 @@ pub(super) trait Session: Send {
     fn write(&mut self, table: &Target, rows: Rows<'_>) -> Result<(), Failure>;
 }
 
-/// A query for the rows of some keys.
+/// A query that looks up the rows of a set of keys.
 pub(super) struct Question {
     pub(super) query: String,
     /// Before what was selected comes which of the keys a row has, from 0. Otherwise those count that are equal to it.
@@ -76,7 +76,7 @@ pub(super) struct Question {
     pub(super) keys: usize,
 }
 
-/// A table that is written to; all names are quoted.
+/// The table that a sink writes to. All names are quoted.
 #[derive(Debug, Clone)]
 pub(super) struct Target {
     pub(super) name: String,
@@ -84,7 +84,7 @@ pub(super) struct Target {
     pub(super) keys: Vec<String>,
 }
 
-/// Lines of [`Dialect::encoder`].
+/// Rows to write, encoded by [`Dialect::encoder`].
 #[derive(Clone, Copy)]
 pub(super) enum Rows<'a> {
     /// So many new rows.
@@ -93,7 +93,7 @@ pub(super) enum Rows<'a> {
     Changed(&'a [Change<'a>]),
 }
 
-/// What becomes of a key.
+/// An upsert or deletion of one key.
 #[derive(Clone, Copy)]
 pub(super) struct Change<'a> {
     pub(super) key: &'a [u8],

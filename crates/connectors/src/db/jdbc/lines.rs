@@ -1,7 +1,7 @@
-//! Rows as PostgreSQL reads them: the text format of `COPY`, a line each, with tabs between the values.
+//! Encodes rows in PostgreSQL's `COPY` text format: one line per row, with tab-separated values.
 //!
-//! Invariant: what is in a value is never taken for syntax. All that means something in a line has a backslash before it, which CSV cannot do: there
-//! a line `\.` within a text ends everything.
+//! Invariant: the content of a value is never interpreted as syntax. Every special character is escaped with
+//! a backslash. CSV cannot guarantee this, because a line `\.` inside a string ends the data.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -14,10 +14,10 @@ use streamkeeper_types::text::number::{
 use streamkeeper_types::text::time::{TimestampFormat, write_date, write_time, write_timestamp};
 
 const NULL: &[u8] = b"\\N";
-/// Of a row in a message.
+/// Maximum length of a row quoted in an error message.
 const SHOWN: usize = 300;
 
-/// Writes lines.
+/// Encoder for the `COPY` text format.
 pub(super) struct Lines {
     names: Vec<String>,
     /// A value that cannot be stored is equal to none.
@@ -74,8 +74,8 @@ fn with_zero(names: &[String], line: &[u8]) -> OperatorError {
     let at = line.split(|byte| *byte == b'\t').position(|value| value.contains(&0)).unwrap_or_default();
     let name = names.get(at).map_or("", String::as_str);
     OperatorError::fatal(format!(
-        "column `{name}` has the character U+0000, which PostgreSQL does not store, in the row {}. To leave it out, write \
-         REPLACE({name}, U&'\\0000', '') in the query",
+        "column `{name}` contains the character U+0000, which PostgreSQL cannot store, in the row \
+         {}. To remove it, write REPLACE({name}, U&'\\0000', '') in the query",
         shown(names, line)
     ))
 }
@@ -118,7 +118,7 @@ fn write_value(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) -> OperatorResu
             write_timestamp(values[row], *per_second, TimestampFormat::Sql, *zoned, out);
         }
         Cells::List(..) | Cells::Map(..) | Cells::Row(..) | Cells::Null => {
-            return Err(OperatorError::fatal("PostgreSQL has no form for a value"));
+            return Err(OperatorError::fatal("cannot write a value of this type to PostgreSQL"));
         }
     }
     Ok(())
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn a_character_that_cannot_be_stored_is_named_with_its_row() {
         let error = lines(vec![Some("a"), Some("b\0")]).expect_err("it has no form").to_string();
-        assert!(error.contains("column `t` has the character U+0000"), "{error}");
+        assert!(error.contains("column `t` contains the character U+0000"), "{error}");
         assert!(error.contains("the row (id, t, b) = (1, b\\0, "), "{error}");
     }
 }

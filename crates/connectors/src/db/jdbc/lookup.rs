@@ -1,4 +1,5 @@
-//! Rows for lookup joins: those of a batch's keys, by one query, or a copy of the whole table if that is asked for.
+//! The JDBC lookup source. It fetches the rows for a batch of keys with one query, or caches the whole table
+//! if configured to.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,32 +24,35 @@ pub(super) const OPTIONS: &[Declared] = &[
     choice(
         "lookup.cache",
         &["NONE", "PARTIAL", "FULL"],
-        "asks for every batch, keeps answers, or has a copy of the table in each subtask",
+        "`NONE` queries for every batch, `PARTIAL` caches results, `FULL` caches the whole table in \
+         each subtask",
     ),
     text(
         "lookup.partial-cache.max-rows",
         "no limit",
-        "keeps the answers for so many keys; those that were of no use for the longest time go first",
+        "maximum number of cached keys; the least recently used are evicted first",
     ),
-    text("lookup.partial-cache.expire-after-write", "never", "how long an answer holds"),
+    text("lookup.partial-cache.expire-after-write", "never", "time to live of a cache entry"),
     text(
         "lookup.partial-cache.expire-after-access",
         "never",
-        "the same since it was last of use. `PARTIAL` needs one of these three",
+        "time to live since the last access. `PARTIAL` needs one of these three options",
     ),
-    flag("lookup.partial-cache.cache-missing-key", "`true`", "keeps as well that there was no row"),
+    flag("lookup.partial-cache.cache-missing-key", "`true`", "also caches keys that have no row"),
     text(
         "lookup.cache.max-rows",
         "no limit",
-        "older names: whoever sets this or the next has a `PARTIAL` cache, even without `lookup.cache`",
+        "legacy name; setting this or the next option enables a `PARTIAL` cache, even without \
+         `lookup.cache`",
     ),
     text("lookup.cache.ttl", "never", "`lookup.partial-cache.expire-after-write`"),
     flag("lookup.cache.caching-missing-key", "`true`", "`lookup.partial-cache.cache-missing-key`"),
-    text("lookup.max-retries", "3", "while the database is away or refuses, with a pause that grows"),
+    text("lookup.max-retries", "3", "retries after transient database errors, with increasing backoff"),
     text(
         RELOAD,
         "10 s",
-        "how often a copy is read anew. Whoever sets it has a copy, even without `lookup.cache`",
+        "reload interval of the full cache. Setting it enables the full cache, even without \
+         `lookup.cache`",
     ),
     needless("lookup.full-cache.periodic-reload.schedule-mode"),
     only("lookup.full-cache.reload-strategy", "PERIODIC"),
@@ -107,7 +111,7 @@ pub(super) fn table_lookup(
     let of_partial = |name: &&String| name.starts_with("lookup.partial-cache.");
     for name in table.options.keys().filter(of_partial).filter(|_| !is_partial) {
         options.warn(format_args!(
-            "'{name}' changes nothing without 'lookup.cache' = 'PARTIAL': set that as well"
+            "'{name}' has no effect without 'lookup.cache' = 'PARTIAL': set that as well"
         ));
     }
     let cache = match kind.as_deref() {
@@ -196,7 +200,7 @@ impl AskedTable for Asking {
             match self.answer(keys) {
                 Err(error) if error.is_recoverable() && attempt < self.asked.retries => {
                     attempt += 1;
-                    tracing::warn!("{error}; asking again");
+                    tracing::warn!("{error}; retrying");
                     std::thread::sleep(PAUSE * attempt);
                 }
                 answer => return answer,
@@ -230,7 +234,7 @@ mod tests {
             assert!(create_lookup(&table, &request).is_ok());
             table.warnings.take().join("; ")
         };
-        let wanted = "table `t`: 'lookup.partial-cache.max-rows' changes nothing without 'lookup.cache' = 'PARTIAL': set that as well";
+        let wanted = "table `t`: 'lookup.partial-cache.max-rows' has no effect without 'lookup.cache' = 'PARTIAL': set that as well";
         for more in [&[][..], &[("lookup.cache", "none")], &[("lookup.cache", "FULL")], &[(RELOAD, "1 s")]] {
             assert_eq!(told(more), wanted, "{more:?}");
         }

@@ -1,15 +1,15 @@
-//! `jdbc`: tables of databases, by the options of Flink's connector.
+//! The `jdbc` connector for database tables. It takes the options of Flink's JDBC connector.
 //!
-//! Rows are read as CSV, so that the decoder of that format does the work.
+//! Rows are fetched as CSV, so that the CSV decoder can be reused.
 //!
-//! - `catalog`: the tables of a server, as a catalog
-//! - `condition`: what the database is told of a query's WHERE
-//! - `database`: a table, and how its rows are read
-//! - `dialect`: what differs between databases; `postgres`, `mysql`
-//! - `postgres_writer`, `mysql_writer`: how rows are written; `lines`: as PostgreSQL reads them
-//! - `source`: reads a table; `parts`: several of them at the same time
-//! - `lookup`: asks for the rows of some keys; `postgres_lookup`, `mysql_lookup`: by which query
-//! - `sink`: writes rows, by their keys where there are some
+//! - `catalog`: a server's tables as a catalog
+//! - `condition`: filter pushdown
+//! - `database`: a table, and the decoding of its rows
+//! - `dialect`: the differences between databases, implemented by `postgres` and `mysql`
+//! - `postgres_writer`, `mysql_writer`: write rows; `lines`: PostgreSQL's `COPY` text format
+//! - `source`: scans a table; `parts`: partitioned scans
+//! - `lookup`: lookups by key; `postgres_lookup`, `mysql_lookup`: their queries
+//! - `sink`: writes rows, as upserts if there is a primary key
 
 mod catalog;
 mod condition;
@@ -61,10 +61,10 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("jdbc")
 };
 
-/// Of one table that is read; each is a query.
+/// Maximum number of partitions in a scan. Each is one query.
 const MAX_PARTS: u32 = 10_000;
 
-/// Of NULL in CSV: no text is it.
+/// The CSV representation of NULL, chosen not to collide with a string value.
 const NULL: &str = "\u{1}";
 
 /// CSV as `COPY` has it.
@@ -76,23 +76,29 @@ const OPTIONS: &[Declared] = &[
     text(
         "url",
         "required",
-        "`jdbc:postgresql://HOST:PORT/DATABASE`, or with `mysql` or `mariadb`; with `?` and [parameters](#tls)",
+        "`jdbc:postgresql://HOST:PORT/DATABASE`, or the same with `mysql` or `mariadb`; \
+         [parameters](#tls) follow a `?`",
     ),
-    text("table-name", "required", "may begin with a schema: `sales.orders`"),
-    text("username", "of the URL", ""),
-    secret("password", "of the URL", ""),
+    text("table-name", "required", "may be qualified with a schema: `sales.orders`"),
+    text("username", "from the URL", ""),
+    secret("password", "from the URL", ""),
     text(
         "scan.partition.column",
         "none",
-        "reads ranges of this number at the same time; the next three belong to it. What is outside of the bounds is read as well",
+        "numeric column whose ranges are read in parallel; used with the next three options. Rows \
+         outside the bounds are read as well",
     ),
-    text("scan.partition.num", "none", "how many"),
+    text("scan.partition.num", "none", "number of partitions"),
     text("scan.partition.lower-bound", "none", ""),
     text("scan.partition.upper-bound", "none", ""),
     INFINITY,
-    text("sink.buffer-flush.max-rows", "5000", "writes as soon as so many rows wait"),
-    text("sink.buffer-flush.interval", "1 s", "and at least this often; 0: only then and at checkpoints"),
-    text("sink.max-retries", "3", "while the database is away or refuses, with a pause that grows"),
+    text("sink.buffer-flush.max-rows", "5000", "flushes when this many rows are buffered"),
+    text(
+        "sink.buffer-flush.interval",
+        "1 s",
+        "flush interval; 0 flushes only on the row limit and at checkpoints",
+    ),
+    text("sink.max-retries", "3", "retries after transient database errors, with increasing backoff"),
     needless("connection.max-retry-timeout"),
     needless("driver"),
     needless("scan.auto-commit"),

@@ -1,4 +1,4 @@
-//! MySQL and MariaDB. Rows travel as text, both ways.
+//! The JDBC dialect for MySQL and MariaDB. Rows are transferred as text in both directions.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
@@ -16,7 +16,8 @@ use super::{NULL, mysql_writer};
 use crate::db::mysql::client::{Address, Connection, Value};
 use crate::db::{Failure, Role};
 
-/// As the Java drivers, it shows a `timestamp` in the server's time zone. That is UTC if a column is an instant, so that each has one text.
+/// The MySQL dialect. Like the JDBC drivers, it reads a `timestamp` in the server's time zone. If any column
+/// is TIMESTAMP_LTZ, the session uses UTC, so that every instant has an unambiguous text.
 pub(super) struct MySql(Address);
 
 impl MySql {
@@ -201,7 +202,7 @@ fn write_text(text: &[u8], line: &mut Vec<u8>) {
     line.push(b'"');
 }
 
-/// Rows of so many columns as `(1,'a')`.
+/// Encodes rows with this number of columns as SQL tuples, such as `(1,'a')`.
 pub(super) struct Literals(pub(super) usize);
 
 impl Encoder for Literals {
@@ -256,10 +257,10 @@ pub(super) fn write_literal(cells: &Cells<'_>, row: usize, out: &mut Vec<u8>) ->
         Cells::Float(c) if c.value(row).is_finite() => write_f32(c.value(row), out),
         Cells::Double(c) if c.value(row).is_finite() => write_f64(c.value(row), out),
         Cells::Float(_) | Cells::Double(_) => {
-            return Err(OperatorError::fatal("MySQL has no NaN and no infinity"));
+            return Err(OperatorError::fatal("MySQL does not support NaN or infinity"));
         }
         Cells::List(..) | Cells::Map(..) | Cells::Row(..) | Cells::Null => {
-            return Err(OperatorError::fatal("MySQL has no form for a value"));
+            return Err(OperatorError::fatal("cannot write a value of this type to MySQL"));
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! How MySQL and MariaDB are asked for the rows of some keys. Texts are compared by their column's collation, for which the keys have to be of the same.
+//! Builds lookup queries for MySQL and MariaDB. Strings are compared with their column's collation, so the
+//! keys are converted to that collation.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +14,11 @@ use super::mysql::{Literals, quoted, write_literal};
 use crate::db::Failure;
 use crate::db::mysql::client::{Connection, Value};
 
-/// MySQL 8 goes through them one within the other, for which it has a stack of 280 KB in some distributions.
+/// Maximum number of SELECTs in one query. MySQL 8 processes them recursively, with a stack of only 280 KB in
+/// some distributions.
 const MOST_SELECTS: usize = 200;
 
-/// The collations of a table's texts, by the columns' names in lower case.
+/// The collations of a table's string columns, by lower-case column name.
 pub(super) type Collations = BTreeMap<String, String>;
 
 pub(super) fn collations(connection: &mut Connection, table: &str) -> Result<Collations, Failure> {

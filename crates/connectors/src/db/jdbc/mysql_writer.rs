@@ -1,14 +1,14 @@
-//! How rows are written to MySQL and MariaDB: by INSERT and DELETE of many rows each, in the order in which they came.
+//! Writes rows to MySQL and MariaDB with multi-row INSERT and DELETE statements, in arrival order.
 //!
-//! A column may hold keys equal that are not the same here, by its collation. So a deletion stays between the rows that came before it and those that
-//! came behind it.
+//! A column's collation may treat keys as equal that differ here. So a deletion is never reordered with the
+//! rows before or after it.
 
 use super::dialect::{Change, Rows, Target};
 use super::lines::shown;
 use crate::db::Failure;
 use crate::db::mysql::client::Connection;
 
-/// Of what is sent at a time, but for its last row. No server is set up to take less.
+/// Maximum size of one message, not counting its last row. No server is configured with a lower limit.
 const MESSAGE_BYTES: usize = 900 << 10;
 
 /// Writes rows in one transaction.
@@ -45,7 +45,7 @@ pub(super) fn write(connection: &mut Connection, table: &Target, rows: Rows<'_>)
     message.send(connection, table)
 }
 
-/// Statements that are sent together, each with a `;` behind it, but for the one that is being written.
+/// Statements that are sent together. Each ends with `;`, except the one being built.
 #[derive(Default)]
 struct Message<'a> {
     bytes: Vec<u8>,
@@ -98,7 +98,7 @@ impl<'a> Message<'a> {
             let sent = statements.get(done).map_or(0, |statement| statement.rows.len() as u64);
             done += 1;
             if let Some(taken) = records.filter(|taken| *taken != sent) {
-                wrong = Some(format!("the server has taken {taken} of {sent} rows"));
+                wrong = Some(format!("the server accepted only {taken} of {sent} rows"));
             }
         });
         match (run, wrong) {

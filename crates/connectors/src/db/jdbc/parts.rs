@@ -1,4 +1,5 @@
-//! How a table is read in parts: what a checkpoint holds of each, and what holds them together.
+//! Partitioned JDBC scans: the checkpointed state of each partition, and the enumerator that gives all
+//! partitions the same snapshot.
 
 use std::collections::HashSet;
 
@@ -10,7 +11,7 @@ use super::condition::Constant;
 use super::dialect::Session;
 use crate::split_queue::SplitQueue;
 
-/// How a table is read in parts, by ranges of a number.
+/// Splits a scan into ranges of a numeric column.
 #[derive(Debug, Clone)]
 pub(super) struct Parts {
     pub(super) column: String,
@@ -35,7 +36,7 @@ impl Parts {
     }
 }
 
-/// Which rows, and how many of them were read.
+/// One scan partition: its condition, and how far it has been read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) condition: String,
@@ -51,7 +52,7 @@ pub(super) struct Part {
     pub(super) shared: Option<String>,
 }
 
-/// Hands out the parts, and holds the session that shows all of them the same table until they are read.
+/// Assigns the scan partitions, and holds the session whose snapshot they share until all are read.
 pub(super) struct Shared {
     queue: SplitQueue,
     session: Option<Box<dyn Session>>,

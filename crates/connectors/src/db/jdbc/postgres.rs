@@ -1,4 +1,4 @@
-//! PostgreSQL. What is read comes as CSV by `COPY`.
+//! The JDBC dialect for PostgreSQL. Rows are read as CSV with `COPY`.
 
 use arrow::array::RecordBatch;
 use streamkeeper_formats::codec::Encoder;

@@ -1,4 +1,5 @@
-//! How PostgreSQL is asked for the rows of some keys: by a join with them as values of the columns' types, so that it compares them as in any query.
+//! Builds lookup queries for PostgreSQL. The keys are cast to the columns' types and joined with the table,
+//! so they are compared as in any other query.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,8 @@ use super::lines::{Lines, write_item};
 use crate::db::Failure;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
-/// The types of a table's columns by their names, without a length or a scale: what is too long for a column is equal to none of its values, and no
-/// mistake.
+/// A table's column types by column name, without length or scale: a key that is too long for a column
+/// matches no row instead of raising an error.
 pub(super) type Types = BTreeMap<String, String>;
 
 pub(super) fn types(connection: &mut Connection, table: &str) -> Result<Types, Failure> {

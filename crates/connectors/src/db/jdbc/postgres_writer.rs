@@ -1,21 +1,22 @@
-//! How rows are written to PostgreSQL: new ones by `COPY`, changes by key in one `DELETE` and one `INSERT … ON CONFLICT`.
+//! Writes rows to PostgreSQL: appends with `COPY`, and keyed changes with one `DELETE` and one `INSERT … ON
+//! CONFLICT`.
 //!
-//! Changes travel as an array of rows of the table, so that each value is read by its column's type, and keys are compared as the column compares
-//! them: of those that it holds equal the last one counts. No temporary table is needed, and nothing stays in the session: a pool such as PgBouncer
-//! may be in between.
+//! Changes are sent as an array of the table's row type. So each value is parsed by its column's type, and
+//! keys are compared as the column compares them; among equal keys the last wins. This needs no temporary
+//! table and no session state, so it works through a pooler such as PgBouncer.
 
 use super::dialect::{Change, Rows, Target};
 use super::lines::{shown, text, write_element};
 use crate::db::Failure;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
-/// Of a row that has too few or too many values, among others.
+/// The SQLSTATE for invalid text representation, such as a row with too few or too many values.
 const MALFORMED_ROW: &str = "22P02";
 
-/// Of a NULL in a column or in a domain, and of a condition of either.
+/// The SQLSTATEs for NOT NULL and CHECK violations, on a column or a domain.
 const NOT_NULL: [&str; 2] = ["23502", "23514"];
 
-/// What the server knows of a table.
+/// A table's row type and columns on the server.
 #[derive(PartialEq, Eq)]
 struct Layout {
     /// The type of its rows, with its schema: `date` alone is another one.
@@ -73,7 +74,7 @@ fn add(connection: &mut Connection, table: &Target, lines: &[u8], count: usize) 
     if taken == count as u64 || has_triggers(connection, table)? {
         return Ok(());
     }
-    Err(Failure::settings(format!("the server has taken {taken} of {count} rows")))
+    Err(Failure::settings(format!("the server accepted only {taken} of {count} rows")))
 }
 
 /// A trigger may put a row elsewhere, or leave it out.

@@ -1,7 +1,7 @@
-//! Writes rows into a table of a database.
+//! The JDBC sink.
 //!
-//! With a primary key the last change of each key is written, and writing it once more changes nothing: so each row is there once, whatever is
-//! written again after a crash. Without one, rows are added.
+//! With a primary key, it upserts the last change of each key. Upserts are idempotent, so replay after a
+//! crash creates no duplicates. Without a primary key, it appends rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,10 +22,11 @@ use super::dialect::{Change, Rows, Session, Target};
 use crate::api::table::{SinkRequest, TableDescriptor};
 use crate::db::Failure;
 
-/// Before what has failed is tried again; each time it is longer by as much, so that the usual number of attempts takes as long as in Flink.
+/// The delay before the first retry. It grows linearly, so that the default number of retries takes as long
+/// as in Flink.
 pub(super) const PAUSE: Duration = Duration::from_millis(500);
 
-/// What is written at a time, at most.
+/// Maximum number of bytes per flush.
 const MAX_BYTES: usize = 16 << 20;
 
 #[derive(Clone)]
@@ -123,7 +124,7 @@ impl Writer {
                 return Err(error);
             }
             attempt += 1;
-            tracing::warn!("{error}; trying again");
+            tracing::warn!("{error}; retrying");
             std::thread::sleep(PAUSE * attempt);
         }
         self.added.clear();

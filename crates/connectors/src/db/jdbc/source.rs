@@ -1,8 +1,9 @@
-//! Reads a table once, as a query's answer, and of it what the query wants.
+//! The JDBC source: a bounded scan of a table, with projection and filter pushdown.
 //!
-//! A part that had been begun when a checkpoint was taken is read on after a restore behind the last primary key that was read. Where there is none, or
-//! the database may compare it otherwise than it orders it, as many rows are passed over. So their order has to be the same: that of the primary key, if
-//! the table declares one, or else that in which they are stored.
+//! After a restore, a partly read partition resumes after the last primary key read. If there is no key, or
+//! the database may compare it differently from how it sorts it, the scan skips the number of rows already
+//! read. That requires a stable order: primary key order if the table declares a key, otherwise storage
+//! order.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -25,13 +26,13 @@ use super::parts::{Part, Parts, Shared};
 use crate::api::table::{ScanRequest, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
-/// How long to wait for the moment of which all parts are.
+/// Timeout for exporting the snapshot that all partitions share.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Of a text by which a table is read on, in bytes.
+/// Maximum length in bytes of a string key from which a scan can resume.
 const MAX_KEY_TEXT: usize = 100;
 
-/// A table's columns, as the database says.
+/// A table's columns, as reported by the database.
 type Columns = HashMap<String, StoredColumn>;
 
 struct StoredColumn {
@@ -237,7 +238,7 @@ struct Reader {
 impl SourceReader<RecordBatch> for Reader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         let mut part: Part = serde_json::from_slice(&split.payload)
-            .map_err(|e| OperatorError::fatal(format!("split {} is not one of a database: {e}", split.id)))?;
+            .map_err(|e| OperatorError::fatal(format!("split {} is not a JDBC split: {e}", split.id)))?;
         if part.read == 0 {
             part.wanted = self.source.wanted();
         }
@@ -310,8 +311,8 @@ impl JdbcSource {
             false if part.wanted.is_empty() => &[],
             false => {
                 return Err(OperatorError::fatal(format!(
-                    "{}, table {}: the query wants other rows than the one that the checkpoint is of, which had read a part of the table. Start \
-                     the job without it",
+                    "{}, table {}: the query selects different rows than when the checkpoint was \
+                     taken, in the middle of the scan. Start the job without the checkpoint",
                     self.database.place, self.database.table
                 )));
             }
@@ -324,8 +325,10 @@ impl JdbcSource {
         let (query, is_by_number) = self.query(part, &stored, wants);
         if is_by_number {
             notice::warn(format_args!(
-                "{}, table {}: it is read on behind as many rows as were read before, and not behind the last one, which needs the \
-                 PRIMARY KEY that the table has in the database, declared here as well, of whole numbers, dates or texts. If rows were added or deleted since, some may be missing or come twice",
+                "{}, table {}: the scan resumes by row count instead of by key. Resuming by key \
+                 requires declaring the table's PRIMARY KEY from the database, with integer, date or \
+                 string columns. If rows were inserted or deleted in the meantime, some may be \
+                 missing or duplicated",
                 self.database.place, self.database.table
             ));
         }
@@ -357,14 +360,17 @@ impl JdbcSource {
             Ok(Ok(None)) => {
                 let table = &self.database.table;
                 format!(
-                    "{place}, table {table}: rows that change meanwhile may be missing or come twice. Without 'scan.partition.column' the table is read \
-                     at once"
+                    "{place}, table {table}: rows that change during the scan may be missing or \
+                     duplicated. Without 'scan.partition.column' the table is read with a single \
+                     query"
                 )
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("{place} does not answer"),
+            Err(_) => format!("{place} did not respond in time"),
         };
-        notice::warn(format_args!("the parts of a table are not read as of one moment: {reason}"));
+        notice::warn(format_args!(
+            "the partitions of a table are not read from one consistent snapshot: {reason}"
+        ));
         None
     }
 
@@ -379,7 +385,8 @@ impl JdbcSource {
                 Err(failure) if failure.may_pass => return Err(failed(failure)),
                 // It ends with the session that has given it.
                 Err(_) => notice::warn(format_args!(
-                    "{place}, table {table}: a part is read as it is now: the moment of the others is over, by a restart or on another host"
+                    "{place}, table {table}: a partition is read from the current data: the snapshot \
+                     of the other partitions is unavailable after a restart or on another host"
                 )),
             }
         }

@@ -1,6 +1,8 @@
-//! A catalog that is a directory: a table is `DATABASE/TABLE/metadata/v7.metadata.json` of the highest number.
+//! Iceberg's Hadoop catalog, which is stored in a directory. A table's current metadata is the
+//! `DATABASE/TABLE/metadata/v7.metadata.json` file with the highest version.
 //!
-//! Invariant: a commit is the one who makes the file of the next number. `version-hint.text` only says where to begin looking.
+//! Invariant: the commit that creates the next version's file wins. `version-hint.text` is only the starting
+//! point of the search.
 
 use std::io::Read;
 use std::path::Path;
@@ -17,9 +19,9 @@ use super::super::uuid;
 use super::Catalog;
 use crate::api::connector::Given;
 
-/// What the name of metadata ends with; the first is written.
+/// Suffixes of metadata files. New files use the first.
 const ENDS: [&str; 2] = [".metadata.json", ".gz.metadata.json"];
-/// S3 has no empty directories: this file says that there is a database.
+/// Marker file that represents a database, because S3 has no empty directories.
 const MARKER: &str = ".database";
 
 pub(super) struct Hadoop {
@@ -36,7 +38,9 @@ fn version_of(file: &str) -> Option<u64> {
 impl Hadoop {
     pub(super) fn new(options: &Given, base: &[String], base_dir: &Path) -> Result<Self, String> {
         let given = options.get("warehouse").filter(|given| !given.is_empty());
-        let given = given.ok_or("the option 'warehouse' is missing: the directory of the databases")?;
+        let given = given.ok_or(
+            "the option 'warehouse' is missing: set it to the directory that contains the databases",
+        )?;
         let mut warehouse = given.clone();
         if !given.contains(":/") {
             let whole = std::path::absolute(base_dir.join(given)).map_err(|e| format!("{given}: {e}"))?;
@@ -54,7 +58,7 @@ impl Hadoop {
         if let Some(name) = names.iter().find(|name| matches!(**name, "" | "." | "..") || name.contains('/'))
         {
             return Err(OperatorError::fatal(format!(
-                "`{name}` cannot be the name of a directory in {}",
+                "`{name}` is not a valid directory name in {}",
                 self.warehouse
             )));
         }
@@ -99,7 +103,9 @@ impl Hadoop {
         let hint = format!("{table}/metadata/version-hint.text");
         let removed = sum.iter().chain(gone).try_for_each(|file| self.storage.remove(file));
         if let Err(error) = self.storage.write(&hint, version.to_string().into()).and(removed) {
-            streamkeeper_dataflow::notice::warn(format_args!("a commit was made, but: {error}"));
+            streamkeeper_dataflow::notice::warn(format_args!(
+                "the commit succeeded, but the cleanup after it failed: {error}"
+            ));
         }
     }
 }
@@ -115,7 +121,9 @@ impl Catalog for Hadoop {
 
     fn create_database(&self, database: &str, properties: &Given) -> OperatorResult<()> {
         if !properties.is_empty() {
-            return Err(OperatorError::fatal("a database of a Hadoop catalog has no comment and no options"));
+            return Err(OperatorError::fatal(
+                "a Hadoop catalog does not support database comments or options",
+            ));
         }
         let marker = self.directory(&[database, MARKER])?;
         self.storage.write(&marker, Vec::new())?;
@@ -127,7 +135,9 @@ impl Catalog for Hadoop {
         let mut left = self.storage.list(&directory, Kind::Directory)?;
         left.extend(self.storage.list(&directory, Kind::File)?);
         match left.iter().find(|name| *name != MARKER) {
-            Some(name) => Err(OperatorError::fatal(format!("{directory} is not empty: there is `{name}`"))),
+            Some(name) => {
+                Err(OperatorError::fatal(format!("{directory} is not empty: it contains `{name}`")))
+            }
             None => self.storage.remove_all(&directory),
         }
     }
@@ -160,7 +170,7 @@ impl Catalog for Hadoop {
         let directory = self.directory(&[database, name])?;
         if table.location.as_ref().is_some_and(|location| location.trim_end_matches('/') != directory) {
             return Err(OperatorError::fatal(format!(
-                "a table of a Hadoop catalog has no other 'location' than {directory}"
+                "a Hadoop catalog does not support a custom 'location': it must be {directory}"
             )));
         }
         let id = format!("{:032x}", uuid()?);
@@ -179,7 +189,9 @@ impl Catalog for Hadoop {
 
     fn commit(&self, database: &str, name: &str, base: &Table, update: Update<'_>) -> OperatorResult<bool> {
         let directory = self.directory(&[database, name])?;
-        let version = version_of(&base.file).ok_or_else(|| base.wrong("its metadata has no number"))? + 1;
+        let version = version_of(&base.file)
+            .ok_or_else(|| base.wrong("the name of its metadata file has no version number"))?
+            + 1;
         let (document, mut gone) = base.metadata.updated(update, &base.file, SystemClock.now_ms());
         // Where old metadata is deleted, the next number may be free again: but then the base is gone as well.
         if !self.storage.has(&base.file)? || !self.write(&directory, version, &document)? {

@@ -1,8 +1,8 @@
-//! Who knows which tables there are, and the newest metadata of each.
+//! Iceberg catalogs, which list tables and track the current metadata of each.
 //!
-//! - `hadoop`: a directory; `rest`: a server
+//! - `hadoop`: a catalog in a directory; `rest`: a REST catalog
 //!
-//! Invariant: of two commits that build on the same snapshot of a branch, at most one succeeds.
+//! Invariant: of two commits based on the same snapshot of a branch, at most one succeeds.
 
 mod hadoop;
 mod rest;
@@ -23,27 +23,32 @@ use crate::api::connector::Given;
 use crate::api::table::TableDescriptor;
 
 pub(super) const OPTIONS: &[Declared] = &[
-    text("catalog-type", "required", "`rest` or `hadoop`; or `catalog-impl` with the class of one of them"),
+    text(
+        "catalog-type",
+        "required",
+        "`rest` or `hadoop`; alternatively set `catalog-impl` to the corresponding class",
+    ),
     text(
         "warehouse",
         "required for `hadoop`",
-        "the directory of the databases: a path, `file://…` or `s3://…`. A REST server is asked for the warehouse of this name",
+        "the directory that contains the databases: a path, `file://…` or `s3://…`. For a REST \
+         catalog, the name of the warehouse",
     ),
-    text("uri", "required for `rest`", "of the server, without `/v1`"),
-    text("default-database", "`default`", "where `USE CATALOG` leads"),
-    text("base-namespace", "none", "the namespace whose namespaces are the databases, with dots"),
+    text("uri", "required for `rest`", "the REST server's URL, without `/v1`"),
+    text("default-database", "`default`", "the current database after `USE CATALOG`"),
+    text("base-namespace", "none", "the dot-separated parent namespace of the databases"),
     secret("token", "none", "a bearer token for the server"),
-    secret("credential", "none", "`CLIENT:SECRET`, for which OAuth 2 gives tokens"),
-    text("oauth2-server-uri", "`/v1/oauth/tokens` of the server", "who gives them"),
-    text("scope", "`catalog`", "what they are asked for"),
-    text("prefix", "as the server says", "of the paths of requests"),
-    text("header.*", "none", "headers of all requests"),
-    text("s3.endpoint", "of the process", "this and the next count for this catalog alone"),
-    text("s3.access-key-id", "of the process", ""),
-    secret("s3.secret-access-key", "of the process", ""),
+    secret("credential", "none", "`CLIENT:SECRET`, exchanged for OAuth 2 tokens"),
+    text("oauth2-server-uri", "the server's `/v1/oauth/tokens`", "the OAuth 2 token endpoint"),
+    text("scope", "`catalog`", "the OAuth 2 scope"),
+    text("prefix", "set by the server", "prefix of request paths"),
+    text("header.*", "none", "HTTP headers added to every request"),
+    text("s3.endpoint", "process setting", "this and the following options apply only to this catalog"),
+    text("s3.access-key-id", "process setting", ""),
+    secret("s3.secret-access-key", "process setting", ""),
     secret("s3.session-token", "none", ""),
     text("s3.path-style-access", "true with an endpoint", ""),
-    text("client.region", "of the process", "or `s3.region`"),
+    text("client.region", "process setting", "or `s3.region`"),
     needless("io-impl"),
     needless("cache-enabled"),
     needless("cache.expiration-interval-ms"),
@@ -60,7 +65,7 @@ pub(super) fn is_of_catalog(name: &str) -> bool {
         || matches!(name, "connector" | "schema-id" | "type")
 }
 
-/// Databases and their tables.
+/// An Iceberg catalog: operations on databases and tables.
 pub(super) trait Catalog: Send + Sync {
     fn databases(&self) -> OperatorResult<Vec<String>>;
 
@@ -106,16 +111,17 @@ pub(super) fn of(options: &Given, base_dir: &Path) -> Result<Arc<dyn Catalog>, S
     match kind.as_str() {
         "rest" => Ok(Arc::new(Rest::new(options, base)?)),
         "hadoop" => Ok(Arc::new(Hadoop::new(options, &base, base_dir)?)),
-        "hive" => Err(
-            "'catalog-type' = 'hive', which is Flink's default, is not supported: a Hive metastore is not spoken to. Use 'catalog-type' = \
-             'rest', which a metastore serves since Hive 4.1, or 'hadoop'"
-                .to_owned(),
-        ),
-        other => Err(format!("'catalog-type' = '{other}' is not supported; 'rest' and 'hadoop' are")),
+        "hive" => {
+            Err("'catalog-type' = 'hive', which is Flink's default, is not supported: there is no Hive \
+             metastore client. Use 'catalog-type' = 'rest', which a metastore serves since Hive 4.1, \
+             or 'hadoop'"
+                .to_owned())
+        }
+        other => Err(format!("'catalog-type' = '{other}' is not supported; use 'rest' or 'hadoop'")),
     }
 }
 
-/// Where a table of SQL is.
+/// Identifies the Iceberg table behind a SQL table: its catalog, database and name.
 #[derive(Clone)]
 pub(super) struct Place {
     catalog: Arc<dyn Catalog>,
@@ -137,7 +143,7 @@ impl Place {
             if let Some(near) =
                 table.options.keys().find(|name| *name != known.name && letters(name) == letters(known.name))
             {
-                options.warn(format_args!("'{near}' is no option; did you mean '{}'?", known.name));
+                options.warn(format_args!("unknown option '{near}'; did you mean '{}'?", known.name));
             }
         }
         let mut own = table.name.splitn(3, '.').skip(1);
@@ -162,7 +168,8 @@ impl Place {
     pub(super) fn load(&self) -> OperatorResult<Table> {
         self.catalog.load(&self.database, &self.name)?.ok_or_else(|| {
             OperatorError::fatal(format!(
-                "the Iceberg catalog has no table `{}.{}`; a table of the connector is made by the first INSERT",
+                "the Iceberg catalog has no table `{}.{}`; a table declared with the connector is \
+                 created by the first INSERT",
                 self.database, self.name
             ))
         })

@@ -1,4 +1,5 @@
-//! A catalog that is a server, by Iceberg's REST protocol (open-api/rest-catalog-open-api.yaml of its repository).
+//! Client for the Iceberg REST catalog protocol (open-api/rest-catalog-open-api.yaml in Iceberg's
+//! repository).
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -18,9 +19,9 @@ use super::Catalog;
 use crate::api::connector::Given;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait before a question is asked again. What changes something is sent once.
+/// Delays before the retries of a read-only request. Requests that change something are sent only once.
 const PAUSES_MS: [u64; 4] = [100, 300, 1000, 2000];
-/// Of a list.
+/// Maximum number of pages in a paginated listing.
 const MAX_PAGES: usize = 10_000;
 
 pub(super) struct Rest {
@@ -48,13 +49,15 @@ impl Rest {
             kind.or(get("rest.sigv4-enabled").filter(|is| is == "true").map(|_| "sigv4".into()))
         {
             return Err(format!(
-                "logging in by {kind} is not supported: give 'token', 'credential' or 'header.Authorization'"
+                "{kind} authentication is not supported: set 'token', 'credential' or \
+                 'header.Authorization'"
             ));
         }
-        let uri = options.get("uri").ok_or("the option 'uri' is missing: where the REST catalog is")?;
+        let uri =
+            options.get("uri").ok_or("the option 'uri' is missing: set it to the URL of the REST catalog")?;
         let client = Client::new(ClientSettings::new(TIMEOUT, trusting(None)), MAX_DOCUMENT_BYTES);
         if Server::new(uri, None, client.clone()).is_none_or(|server| server.url() != uri) {
-            return Err("'uri' is not http://HOST:PORT/PATH or https://…, without a login".to_owned());
+            return Err("'uri' must be http://HOST:PORT/PATH or https://…, without credentials".to_owned());
         }
         let uri = uri.trim_end_matches('/').to_owned();
         Ok(Self {
@@ -68,7 +71,7 @@ impl Rest {
     }
 
     fn unanswered(&self, error: &Unanswered) -> OperatorError {
-        let text = format!("the Iceberg catalog at {} does not answer: {}", self.uri, error.reason);
+        let text = format!("no response from the Iceberg catalog at {}: {}", self.uri, error.reason);
         if error.may_pass() { OperatorError::recoverable(text) } else { OperatorError::fatal(text) }
     }
 
@@ -78,10 +81,10 @@ impl Rest {
             Some(message) => Answer { body: message.to_owned().into(), ..answer.clone() }.said(),
             None => answer.said(),
         };
-        let text = format!("the Iceberg catalog at {} does not {what}: {said}", self.uri);
+        let text = format!("the Iceberg catalog at {} failed to {what}: {said}", self.uri);
         match answer.meaning() {
             Meaning::Again(_) => OperatorError::recoverable(text),
-            Meaning::Refused => OperatorError::fatal(format!("{text}; 'token' or 'credential' say who asks")),
+            Meaning::Refused => OperatorError::fatal(format!("{text}; check 'token' or 'credential'")),
             Meaning::Done | Meaning::Wrong => OperatorError::fatal(text),
         }
     }
@@ -115,7 +118,7 @@ impl Rest {
             }
             let request = request.body(Body::from(body.to_owned()));
             let request =
-                request.map_err(|error| Unanswered::wrong(format!("a request cannot be made: {error}")));
+                request.map_err(|error| Unanswered::wrong(format!("cannot build the request: {error}")));
             let answer = request.and_then(|request| self.client.ask(request));
             let may_pass = answer
                 .as_ref()
@@ -155,7 +158,7 @@ impl Rest {
                 None,
                 ("application/x-www-form-urlencoded", &fields.join("&")),
             )?;
-            *token = self.document("give a token", &answer)?["access_token"].as_str().map(str::to_owned);
+            *token = self.document("issue a token", &answer)?["access_token"].as_str().map(str::to_owned);
         }
         Ok(token.clone())
     }
@@ -176,7 +179,7 @@ impl Rest {
         let warehouse = self.given.get("warehouse").map(|name| format!("?warehouse={}", encoded(name)));
         let url = format!("{}/v1/config{}", self.uri, warehouse.unwrap_or_default());
         let said =
-            self.document("tell its configuration", &self.ask_at(&Method::GET, &url, &Value::Null)?)?;
+            self.document("return its configuration", &self.ask_at(&Method::GET, &url, &Value::Null)?)?;
         let all =
             texts(&said["defaults"]).into_iter().chain(self.given.clone()).chain(texts(&said["overrides"]));
         Ok(self.configured.get_or_init(|| all.collect()))
@@ -246,12 +249,12 @@ impl Catalog for Rest {
     }
 
     fn has_database(&self, database: &str) -> OperatorResult<bool> {
-        Ok(self.get("tell of a namespace", &self.namespace(database))?.is_some())
+        Ok(self.get("load the namespace", &self.namespace(database))?.is_some())
     }
 
     fn create_database(&self, database: &str, properties: &Given) -> OperatorResult<()> {
         let body = json!({"namespace": self.levels(database), "properties": properties});
-        self.post("make the namespace", "namespaces", &body).map(drop)
+        self.post("create the namespace", "namespaces", &body).map(drop)
     }
 
     fn drop_database(&self, database: &str) -> OperatorResult<()> {
@@ -264,7 +267,7 @@ impl Catalog for Rest {
     }
 
     fn load(&self, database: &str, name: &str) -> OperatorResult<Option<Table>> {
-        let Some(mut said) = self.get("give the table", &self.table(database, name))? else {
+        let Some(mut said) = self.get("load the table", &self.table(database, name))? else {
             return Ok(None);
         };
         let name = format!("{database}.{name}");
@@ -289,7 +292,7 @@ impl Catalog for Rest {
         if let Some(location) = &table.location {
             body["location"] = json!(location);
         }
-        self.post("make the table", &format!("{}/tables", self.namespace(database)), &body)
+        self.post("create the table", &format!("{}/tables", self.namespace(database)), &body)
     }
 
     fn drop_table(&self, database: &str, name: &str) -> OperatorResult<()> {
@@ -314,6 +317,6 @@ impl Catalog for Rest {
         };
         let identifier = json!({"namespace": self.levels(database), "name": name});
         let body = json!({"identifier": identifier, "requirements": requirements, "updates": updates});
-        self.post("take the commit", &self.table(database, name), &body)
+        self.post("apply the commit", &self.table(database, name), &body)
     }
 }

@@ -1,4 +1,4 @@
-//! Single values: those of partitions, and the bounds of columns.
+//! Iceberg literals: single values used as partition values and column bounds.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::schema::Type;
 
-/// A value of a primitive type. It is the same when an int has become a long, or a float a double.
+/// A value of a primitive type. Type promotion (int to long, float to double) does not change it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) enum Literal<'a> {
     Null,
@@ -32,7 +32,7 @@ pub(crate) enum Literal<'a> {
     Bytes(Cow<'a, [u8]>),
 }
 
-/// The values of a partition, by the fields of its spec.
+/// A partition tuple: one value per field of the partition spec.
 pub(crate) type Partition = Vec<Literal<'static>>;
 
 impl Literal<'_> {

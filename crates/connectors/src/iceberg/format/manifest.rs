@@ -1,6 +1,7 @@
-//! Manifests, which list files of rows or of deletes, and the manifest list of a snapshot. All versions are read; the second is written.
+//! Reads and writes manifests, which list data or delete files, and a snapshot's manifest list. All format
+//! versions are read; version 2 is written.
 //!
-//! Invariant: what version 2 says of a file is written again as it was read.
+//! Invariant: a file's version 2 fields are rewritten exactly as they were read.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -11,7 +12,7 @@ use super::metadata::{Metadata, Snapshot};
 use super::partition::Spec;
 use super::schema::Type;
 
-/// What is in a file.
+/// Whether a file holds data, position deletes or equality deletes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Content {
     #[default]
@@ -22,7 +23,7 @@ pub(crate) enum Content {
     EqualityDeletes,
 }
 
-/// A file of a table. Checkpoints hold it, by the order of its fields.
+/// A data or delete file. It is stored in checkpoints, so the field order must not change.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct File {
     pub(crate) content: Content,
@@ -46,7 +47,7 @@ pub(crate) struct File {
     pub(crate) referenced: Option<String>,
 }
 
-/// What the snapshot that has written a manifest has done to a file.
+/// The status of a manifest entry in the snapshot that wrote the manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
     Existing,
@@ -66,7 +67,7 @@ pub(crate) struct Entry {
     pub(crate) file: File,
 }
 
-/// The values that the files of a manifest have in a field of their partitions.
+/// The bounds of one partition field over all files of a manifest.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Summary {
     has_null: bool,
@@ -75,7 +76,7 @@ pub(crate) struct Summary {
     pub(crate) upper: Option<Vec<u8>>,
 }
 
-/// A manifest, as a list has it.
+/// An entry of a manifest list.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Manifest {
     pub(crate) path: String,
@@ -92,7 +93,7 @@ pub(crate) struct Manifest {
     key_metadata: Option<Vec<u8>>,
 }
 
-/// The names and ids of [`Manifest::counts`], and the names that they once had.
+/// The field names and ids of [`Manifest::counts`], with their legacy names.
 const COUNTS: [(&str, i32, &str); 6] = [
     ("added_files_count", 504, "added_data_files_count"),
     ("existing_files_count", 505, "existing_data_files_count"),
@@ -321,12 +322,12 @@ impl File {
                 0 => Content::Data,
                 1 => Content::PositionDeletes,
                 2 => Content::EqualityDeletes,
-                other => return Err(format!("a file has the unknown content {other}")),
+                other => return Err(format!("a manifest entry has the unknown content type {other}")),
             },
             path: text(record, "file_path")?,
             format: text(record, "file_format")?,
             spec,
-            partition: partition.ok_or("a file's partition is not of its spec")?,
+            partition: partition.ok_or("a file's partition does not match its partition spec")?,
             records: long(record, "record_count")?,
             bytes: long(record, "file_size_in_bytes")?,
             sizes: counts("column_sizes"),

@@ -1,6 +1,6 @@
-//! A table's metadata: its schemas, partition specs, snapshots and branches.
+//! Iceberg table metadata: schemas, partition specs, snapshots and branches.
 //!
-//! Invariant: what is not understood of the document stays in it when it is changed.
+//! Invariant: updates preserve unknown fields of the JSON document.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,10 +11,10 @@ use super::schema::{Column, Schema, Type, int, items};
 use crate::api::catalog::ExternalTable;
 use crate::api::connector::Given;
 
-/// The branch that is the table.
+/// The name of the main branch.
 pub(crate) const MAIN: &str = "main";
 
-/// The table at one time.
+/// The state of a table at one point in time.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Snapshot {
     pub(crate) id: i64,
@@ -42,7 +42,7 @@ pub(crate) struct Metadata {
     document: Value,
 }
 
-/// What a commit does.
+/// The metadata change that a commit applies.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Update<'a> {
     /// A branch goes on with this snapshot.
@@ -51,7 +51,7 @@ pub(crate) enum Update<'a> {
     Properties(&'a Given, &'a [String]),
 }
 
-/// A table that is to be made.
+/// The definition of a table to create.
 #[derive(Debug, Clone)]
 pub(crate) struct NewTable {
     pub(crate) schema: Schema,
@@ -73,7 +73,7 @@ impl Snapshot {
             id: snapshot["snapshot-id"].as_i64().ok_or("a snapshot has no id")?,
             parent: snapshot["parent-snapshot-id"].as_i64().filter(|id| *id != -1),
             sequence: snapshot["sequence-number"].as_i64().unwrap_or(0),
-            time_ms: snapshot["timestamp-ms"].as_i64().ok_or("a snapshot has no time")?,
+            time_ms: snapshot["timestamp-ms"].as_i64().ok_or("a snapshot has no timestamp")?,
             manifest_list: snapshot["manifest-list"]
                 .as_str()
                 .ok_or("a snapshot has no manifest list")?
@@ -93,7 +93,8 @@ impl Metadata {
         let version = int(&document, "format-version")?;
         if !(1..=3).contains(&version) {
             return Err(format!(
-                "format version {version} is not supported; 1 and 2 are, and most of 3 is read"
+                "format version {version} is not supported; versions 1 and 2 are, and most of \
+                 version 3 can be read"
             ));
         }
         // The first version has one of each, and may have lists as well.
@@ -118,7 +119,7 @@ impl Metadata {
             uuid: document["table-uuid"].as_str().unwrap_or_default().to_owned(),
             location: document["location"]
                 .as_str()
-                .ok_or("it has no location")?
+                .ok_or("the metadata has no table location")?
                 .trim_end_matches('/')
                 .to_owned(),
             last_sequence: document["last-sequence-number"].as_i64().unwrap_or(0),
@@ -163,7 +164,8 @@ impl Metadata {
         let before = found.first().map_or(to, |first| first.parent);
         match from {
             Some(from) if before != Some(from) => Err(format!(
-                "snapshot {from} is not among those that lead to the newest one: snapshots behind it have expired, or the table was rolled back"
+                "snapshot {from} is not an ancestor of the latest snapshot: later snapshots have \
+                 expired, or the table was rolled back"
             )),
             _ => Ok(found),
         }

@@ -1,11 +1,12 @@
-//! Iceberg's documents, by its table specification (iceberg.apache.org/spec): pure, without files or a clock.
+//! Iceberg's metadata formats, as defined by the table specification (iceberg.apache.org/spec). Pure: no I/O
+//! and no clock.
 //!
-//! - [`schema`]: columns with their ids and types, and those of SQL
-//! - [`literal`]: single values, as partitions and bounds have them
-//! - [`partition`]: how a table is partitioned
-//! - [`metadata`]: a table's JSON: schemas, snapshots, branches; and what changes it
-//! - [`manifest`]: the Avro files that list the files of a snapshot
-//! - [`prune`]: files in which no row is looked for
+//! - [`schema`]: columns with their field ids and types, and the mapping to SQL types
+//! - [`literal`]: single values for partitions and column bounds
+//! - [`partition`]: partition specs and transforms
+//! - [`metadata`]: the table metadata JSON (schemas, snapshots, branches) and its updates
+//! - [`manifest`]: the Avro files that list a snapshot's files
+//! - [`prune`]: skips files that cannot match a filter
 
 pub(super) mod literal;
 pub(super) mod manifest;

@@ -1,4 +1,4 @@
-//! How a table is partitioned: by columns, or by what transforms make of them.
+//! Iceberg partition specs and partition transforms.
 
 use chrono::{DateTime, Datelike};
 use serde_json::{Value, json};
@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 use super::literal::{Literal, shortest};
 use super::schema::{Type, int, items};
 
-/// The id of the first field of a table's partitions.
+/// The id of a table's first partition field.
 pub(crate) const FIRST_FIELD_ID: i32 = 1000;
 
 const HOUR_MICROS: i64 = 3_600_000_000;
 
-/// A way in which a table is or was partitioned.
+/// A current or former partition spec of a table.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Spec {
     pub(crate) id: i32,

@@ -1,6 +1,6 @@
-//! Manifests and files in which no row is looked for, by their partitions and by the bounds of their columns.
+//! Prunes manifests and files that cannot match a filter, using partition values and column bounds.
 //!
-//! Invariant: where anything is unknown, the file is read.
+//! Invariant: if any required statistic is unknown, the file is read.
 
 use arrow::datatypes::{DataType, TimeUnit};
 use streamkeeper_types::filter::{Comparison, Filter};
@@ -10,7 +10,7 @@ use super::manifest::{File, Manifest};
 use super::partition::{Spec, Transform};
 use super::schema::{Column, Type};
 
-/// The values of a column that wanted rows have: none is NULL, and none is outside of these bounds.
+/// A filter on one column: matching values are not NULL and lie within these bounds.
 #[derive(Debug, Clone)]
 pub(crate) struct Range {
     column: i32,

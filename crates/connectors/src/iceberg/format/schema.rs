@@ -1,11 +1,11 @@
-//! A table's columns. Each has an id, by which files know it whatever it is called by now.
+//! Iceberg schemas and types. Data files refer to columns by field id, so columns can be renamed.
 
 use std::fmt;
 
 use serde_json::{Value, json};
 use streamkeeper_types::schema::{DataType, Field, MAX_LENGTH, TypeKind};
 
-/// A type of Iceberg.
+/// An Iceberg data type.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Type {
     Boolean,
@@ -43,7 +43,7 @@ pub(crate) struct Column {
     pub(crate) has_default: bool,
 }
 
-/// The columns of a table at some time.
+/// One version of a table's schema.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Schema {
     pub(crate) id: i32,
@@ -187,8 +187,9 @@ impl Column {
             Type::Map(entry) => TypeKind::Map(inner(&entry[0])?, inner(&entry[1])?),
             Type::Other(name) => {
                 return Err(format!(
-                    "column `{}` is of type {name} of format version 3, which is not supported: declare a TEMPORARY table with \
-                     'connector' = 'iceberg' and the other columns",
+                    "column `{}` has the format version 3 type {name}, which is not supported: \
+                     declare a TEMPORARY table with 'connector' = 'iceberg' and only the other \
+                     columns",
                     self.name
                 ));
             }

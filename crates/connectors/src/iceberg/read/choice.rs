@@ -1,4 +1,4 @@
-//! Which snapshots are read, by a table's options (pure).
+//! Selects the snapshots to read from a table's options (pure).
 
 use streamkeeper_formats::options::Options;
 use streamkeeper_types::ConnectorError;
@@ -14,7 +14,7 @@ pub(super) const STRATEGIES: &[&str] = &[
     "INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP",
 ];
 
-/// A snapshot, as an option names it.
+/// A snapshot, as specified by an option.
 #[derive(Debug, Clone)]
 enum Named {
     Id(i64),
@@ -26,7 +26,7 @@ enum Named {
     Earliest,
 }
 
-/// Where the rows begin.
+/// Where a scan starts.
 #[derive(Debug, Clone)]
 enum Start {
     /// With all that the last snapshot has.
@@ -43,7 +43,7 @@ pub(super) struct Choice {
     end: Option<Named>,
 }
 
-/// The same in a table. Without a snapshot a table is empty.
+/// A snapshot selection resolved against a table. A table without a snapshot is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Span {
     Whole(Option<i64>),
@@ -63,7 +63,7 @@ impl Choice {
             [name @ "as-of-timestamp"] => Ok(options.number(name)?.map(Named::AsOf)),
             [name @ "start-snapshot-timestamp"] => Ok(options.number(name)?.map(Named::Since)),
             [name] => Ok(options.number(name)?.map(Named::Id)),
-            _ => Err(wrong(&format!("give only one of '{}'", names.join("', '")))),
+            _ => Err(wrong(&format!("set only one of '{}'", names.join("', '")))),
         };
         let first = named(&given(&["start-snapshot-id", "start-tag", "start-snapshot-timestamp"]))?;
         let ends = given(&["snapshot-id", "as-of-timestamp", "tag", "end-snapshot-id", "end-tag"]);
@@ -71,15 +71,18 @@ impl Choice {
         let branch = options.get("branch").unwrap_or(MAIN).to_owned();
         if let Some(end) = ends.first() {
             if streams {
-                return Err(wrong(&format!("'streaming' has no end, and does not go with '{end}'")));
+                return Err(wrong(&format!(
+                    "a 'streaming' read is unbounded, and cannot be combined with '{end}'"
+                )));
             }
             if end.starts_with("end-") != first.is_some() {
                 return Err(wrong(&format!(
-                    "'{end}' does not fit: read one snapshot, or from 'start-snapshot-id' to 'end-snapshot-id'"
+                    "'{end}' is not valid with these options: read either one snapshot, or from \
+                     'start-snapshot-id' to 'end-snapshot-id'"
                 )));
             }
             if branch != MAIN && first.is_none() {
-                return Err(wrong(&format!("give only one of 'branch', '{end}'")));
+                return Err(wrong(&format!("set only one of 'branch', '{end}'")));
             }
         }
         let strategy = options.get("starting-strategy").filter(|_| streams);
@@ -99,8 +102,9 @@ impl Choice {
             (None, Some(first)) => Start::Behind(first),
             _ => {
                 return Err(wrong(
-                    "'start-snapshot-id' belongs to 'starting-strategy' = 'INCREMENTAL_FROM_SNAPSHOT_ID', 'start-snapshot-timestamp' to \
-                     'INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP', and neither to the others",
+                    "'start-snapshot-id' goes with 'starting-strategy' = \
+                     'INCREMENTAL_FROM_SNAPSHOT_ID', and 'start-snapshot-timestamp' with \
+                     'INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP'; the other strategies accept neither",
                 ));
             }
         };
@@ -117,13 +121,13 @@ impl Choice {
             let id = match named {
                 Named::Id(id) => Some(*id),
                 Named::Reference(name) => reference(name)?,
-                Named::AsOf(time_ms) => {
-                    Some(table.as_of(*time_ms).ok_or(format!("it had no snapshot at {time_ms}"))?)
-                }
+                Named::AsOf(time_ms) => Some(
+                    table.as_of(*time_ms).ok_or(format!("there is no snapshot as of timestamp {time_ms}"))?,
+                ),
                 Named::Earliest => return Ok(table.ancestors(head).last()),
                 Named::Since(time_ms) => {
                     let first = table.ancestors(head).take_while(|s| s.time_ms >= *time_ms).last();
-                    Some(first.ok_or(format!("it has no snapshot from {time_ms} on"))?.id)
+                    Some(first.ok_or(format!("there is no snapshot at or after timestamp {time_ms}"))?.id)
                 }
             };
             id.map(|id| table.snapshot(id)).transpose()

@@ -1,6 +1,8 @@
-//! Rows of a snapshot's files that are gone, by its files of deletes. A reader holds those of one partition, and those that count for all.
+//! Applies a snapshot's position and equality delete files. A reader holds the deletes of one partition, plus
+//! the global deletes.
 //!
-//! Invariant: a row is gone if a file of its partition names its place and is no older than it, or has its key and is newer.
+//! Invariant: a row is deleted if a delete file of its partition lists its position and is not older than the
+//! row, or lists its key and is newer.
 
 use std::collections::HashMap;
 
@@ -18,11 +20,11 @@ use super::super::table::Table;
 use super::plan::{Task, check_readable};
 use super::rows::{Chunk, Rows};
 
-/// Of the keys that a reader holds, and what each takes beside itself.
+/// Maximum memory for the equality-delete keys that a reader holds. Each key also counts a fixed overhead.
 const MAX_KEY_BYTES: usize = 2 << 30;
 const ENTRY_BYTES: usize = 48;
 
-/// The spec and the partition for which a file counts; `None`: for all.
+/// The partition spec and partition to which a delete file applies; `None` for a global delete.
 type Scope = Option<(i32, Partition)>;
 
 pub(super) struct Deletes {
@@ -41,7 +43,7 @@ struct Loaded {
     bytes: usize,
 }
 
-/// Deleted keys of some columns, each with the sequence number of its last delete.
+/// Equality deletes on one set of columns: each key with the sequence number of its latest delete.
 struct Keys {
     columns: Vec<(Field, Column)>,
     converter: RowConverter,
@@ -127,7 +129,8 @@ impl Loaded {
         let mut found: HashMap<String, RoaringTreemap> = HashMap::new();
         while let Some(Chunk { columns, .. }) = rows.next()? {
             if columns.iter().any(|column| column.null_count() > 0) {
-                return Err(table.wrong(format!("{} lacks paths or places of rows", file.path)));
+                return Err(table
+                    .wrong(format!("position delete file {} has a NULL file path or position", file.path)));
             }
             let (paths, places) = (columns[0].as_string::<i32>(), columns[1].as_primitive::<Int64Type>());
             for (path, place) in paths.iter().flatten().zip(places.values()) {
@@ -163,7 +166,7 @@ impl Loaded {
             }
             if self.bytes > MAX_KEY_BYTES {
                 return Err(table.wrong(format!(
-                    "the deleted keys of a partition take more than {} GB: compact it (rewrite_data_files)",
+                    "the equality deletes of a partition exceed {} GB: compact it (rewrite_data_files)",
                     MAX_KEY_BYTES >> 30
                 )));
             }
@@ -180,7 +183,8 @@ impl Keys {
         let columns: Option<Vec<Column>> = file.equality_ids.iter().map(column).collect();
         let columns = columns.filter(|columns| !columns.is_empty()).ok_or_else(|| {
             table.wrong(format!(
-                "{} deletes rows by fields within a struct, which is not supported: compact the table (rewrite_data_files)",
+                "{} has equality deletes on nested fields, which is not supported: compact the table \
+                 (rewrite_data_files)",
                 file.path
             ))
         })?;

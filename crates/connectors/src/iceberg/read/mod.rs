@@ -1,11 +1,12 @@
-//! Reading a table: one snapshot, what was appended between two, or what is appended from now on.
+//! The Iceberg source. It reads one snapshot, the appends between two snapshots, or new appends continuously.
 //!
-//! - `choice`: which snapshots, by the options
-//! - `plan`: which files; `rows`: the rows of one, by the ids of its columns; `deletes`: those that are gone
-//! - `reader`: splits, and where they stand
-//! - `snapshots`: the table of a table's snapshots
+//! - `choice`: selects snapshots from the options
+//! - `plan`: selects files; `rows`: reads one file by field id; `deletes`: applies delete files
+//! - `reader`: splits and their positions
+//! - `snapshots`: the `$snapshots` metadata table
 //!
-//! Invariant: which snapshot is read, or behind which one a stream begins, is decided once, and is in the splits.
+//! Invariant: the snapshot to read, or the one after which a stream starts, is chosen once and stored in the
+//! splits.
 
 mod choice;
 mod deletes;
@@ -36,27 +37,31 @@ use crate::api::table::{ScanRequest, ScanTable, TableDescriptor};
 use crate::split_queue::SplitQueue;
 
 pub(super) const OPTIONS: &[Declared] = &[
-    text("snapshot-id", "the current one", "reads the table as this snapshot has it"),
-    text("as-of-timestamp", "none", "as it was then, in milliseconds since 1970"),
-    text("branch", "`main`", "the branch that is read, or written to"),
-    text("tag", "none", "as this tag has it"),
-    text("start-snapshot-id", "none", "reads what was appended behind this snapshot; or `start-tag`"),
-    text("end-snapshot-id", "the current one", "up to this one; or `end-tag`"),
-    flag("streaming", "false", "goes on with what is appended, without an end"),
-    text("monitor-interval", "60 s", "how often a stream looks for new snapshots"),
-    choice(
-        "starting-strategy",
-        choice::STRATEGIES,
-        "with which snapshot a stream begins, whose appended rows are read",
+    text("snapshot-id", "current snapshot", "reads this snapshot"),
+    text(
+        "as-of-timestamp",
+        "none",
+        "reads the snapshot that was current at this time, in epoch milliseconds",
     ),
-    text("start-snapshot-timestamp", "none", "for the last of these, in milliseconds since 1970"),
+    text("branch", "`main`", "the branch to read or write"),
+    text("tag", "none", "reads the snapshot with this tag"),
+    text("start-snapshot-id", "none", "reads the rows appended after this snapshot; or use `start-tag`"),
+    text("end-snapshot-id", "current snapshot", "last snapshot of an incremental read; or use `end-tag`"),
+    flag("streaming", "false", "reads new appends continuously (unbounded)"),
+    text("monitor-interval", "60 s", "how often a streaming read polls for new snapshots"),
+    choice("starting-strategy", choice::STRATEGIES, "the snapshot at which a streaming read starts"),
+    text(
+        "start-snapshot-timestamp",
+        "none",
+        "for `INCREMENTAL_FROM_SNAPSHOT_TIMESTAMP`, in epoch milliseconds",
+    ),
     text("split-size", "128 MB", "larger files are read by several subtasks"),
     needless("max-planning-snapshot-count"),
     needless("split-file-open-cost"),
     needless("split-lookback"),
 ];
 
-/// What a query wants of a table.
+/// The parameters of a scan: table, snapshots, projection and filters.
 struct Wish {
     place: Place,
     choice: Choice,

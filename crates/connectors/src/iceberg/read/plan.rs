@@ -1,6 +1,7 @@
-//! Which files are read for a query.
+//! Scan planning: selects the files that a query reads.
 //!
-//! Invariant: the same snapshot gives the same files in the same order, less those that a query's filters leave out.
+//! Invariant: a snapshot always yields the same files in the same order, minus those pruned by the query's
+//! filters.
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::{OperatorResult, notice};
@@ -16,12 +17,12 @@ use super::super::table::Table;
 use super::Wish;
 use super::choice::Span;
 
-/// Files that one query reads: each is in its checkpoints until it has been read.
+/// Maximum number of files per query. Each file stays in the checkpoints until it has been read.
 const MAX_FILES: usize = 1_000_000;
-/// Of one file.
+/// Maximum number of parts into which one file is split.
 const MAX_PARTS: u64 = 1_000;
 
-/// A file of rows, or a part of it. Checkpoints hold it, by the order of its fields.
+/// A data file, or part of one, to read. It is stored in checkpoints, so the field order must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Task {
     pub(super) path: String,
@@ -35,7 +36,7 @@ pub(super) struct Task {
     pub(super) part: (usize, usize),
 }
 
-/// A table, and what a query's columns are in it.
+/// A table, with the query's columns resolved against its schema.
 pub(super) struct Scan {
     pub(super) table: Table,
     /// Those that are read: as they are declared, and as they are stored.
@@ -62,11 +63,12 @@ pub(super) fn check_readable(table: &Table, file: &File) -> OperatorResult<()> {
     let why = match file.format.to_ascii_uppercase().as_str() {
         "PARQUET" if file.key_metadata.is_none() => return Ok(()),
         "PARQUET" => "is encrypted, which is not supported".to_owned(),
-        "PUFFIN" => "has deletion vectors of format version 3, which are not supported: compact the table (rewrite_data_files), and let \
-                     its writers use copy-on-write"
+        "PUFFIN" => "has deletion vectors (format version 3), which are not supported: compact the table \
+         (rewrite_data_files), and configure its writers for copy-on-write"
             .to_owned(),
         other => format!(
-            "is {other}, and only Parquet is read: set the table's 'write.format.default' to 'parquet' and rewrite it (rewrite_data_files)"
+            "is {other}, but only Parquet is supported: set the table's 'write.format.default' to \
+             'parquet' and rewrite it (rewrite_data_files)"
         ),
     };
     Err(table.wrong(format!("{} {why}", file.path)))
@@ -114,8 +116,8 @@ impl Scan {
             // One that replaces files leaves the rows as they are.
             if snapshot.operation() != "replace" {
                 notice::warn(format_args!(
-                    "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in Flink they are left out, with the rows \
-                     that they add: only appended rows are followed",
+                    "Iceberg table `{}` has snapshots that update, overwrite or delete rows. As in \
+                     Flink they are skipped, including the rows that they add: only appends are read",
                     table.name
                 ));
             }
@@ -161,7 +163,8 @@ impl Scan {
         match tasks.len() {
             ..=MAX_FILES => Ok(()),
             _ => Err(self.table.wrong(format!(
-                "more than {MAX_FILES} files would be read: ask for fewer partitions, or compact it (rewrite_data_files)"
+                "the scan would read more than {MAX_FILES} files: select fewer partitions, or \
+                 compact the table (rewrite_data_files)"
             ))),
         }
     }

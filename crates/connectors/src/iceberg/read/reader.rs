@@ -1,7 +1,8 @@
-//! Splits, and their reader. Where the rows end, a split is a file or a part of one. Of a stream it is a share of the files of all snapshots to
-//! come, by the hash of their paths.
+//! Iceberg splits and their reader. In a bounded scan, a split is a file or part of one. In a streaming scan,
+//! it is a share of the files of all future snapshots, assigned by the hash of their paths.
 //!
-//! Invariant: a split says which rows were given, whatever filters the query has after a restore.
+//! Invariant: a split's position identifies the rows already emitted, even if the query has different filters
+//! after a restore.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use super::deletes::Deletes;
 use super::plan::{Scan, Task};
 use super::rows::Rows;
 
-/// What a split is. Checkpoints hold it, by the order of its variants and fields.
+/// The payload of a split. It is stored in checkpoints, so the order of variants and fields must not change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Work {
     /// With the position in it, once it is begun.
@@ -56,7 +57,7 @@ impl Work {
     /// `table`: its UUID.
     pub(super) fn split(&self, id: String, table: &str) -> OperatorResult<Split> {
         let payload = postcard::to_allocvec(&(table, self));
-        let payload = payload.map_err(|e| OperatorError::fatal(format!("cannot store a split: {e}")))?;
+        let payload = payload.map_err(|e| OperatorError::fatal(format!("cannot serialize a split: {e}")))?;
         Ok(Split { id, payload, watermark: MIN_WATERMARK })
     }
 }
@@ -66,7 +67,7 @@ pub(super) struct Reader {
     splits: VecDeque<Active>,
 }
 
-/// Reads files, for all splits of a reader.
+/// Opens data files for all splits of a reader.
 struct Files {
     wish: Arc<Wish>,
     schema: SchemaRef,
@@ -160,7 +161,10 @@ impl Active {
                     return Ok(Step::Wait(self.due_ms));
                 }
                 let interval = files.wish.interval.ok_or_else(|| {
-                    OperatorError::fatal("the job's state is that of a stream, but the table is read without 'streaming' = 'true'")
+                    OperatorError::fatal(
+                        "the job's state is from a streaming read, but the table is now read without \
+                     'streaming' = 'true'",
+                    )
                 })?;
                 self.due_ms =
                     now_ms.saturating_add(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX).max(1));
@@ -223,11 +227,12 @@ impl Reader {
 impl SourceReader<RecordBatch> for Reader {
     fn add_split(&mut self, split: Split) -> OperatorResult<()> {
         let (table, work) = postcard::from_bytes(&split.payload).map_err(|e| {
-            OperatorError::fatal(format!("the checkpoint holds no split of an Iceberg table: {e}"))
+            OperatorError::fatal(format!("the checkpoint contains a split that is not an Iceberg split: {e}"))
         })?;
         if matches!(work, Work::File(..)) && self.files.wish.interval.is_some() {
             return Err(OperatorError::fatal(
-                "the job's state is that of one snapshot, but the table is read with 'streaming' = 'true': start it without its state",
+                "the job's state is from a bounded read, but the table is now read with 'streaming' \
+                 = 'true': start the job without its state",
             ));
         }
         let (rows, tasks, snapshots) = (None, None, VecDeque::new());

@@ -1,4 +1,5 @@
-//! The rows of a Parquet file as those of its table: columns are found by their ids, whatever they were called when it was written.
+//! Reads a Parquet data file with the table's schema. Columns are matched by field id, whatever their names
+//! were when the file was written.
 
 use std::sync::Arc;
 
@@ -21,10 +22,10 @@ use super::super::storage::shown;
 use super::super::table::Table;
 use super::plan::Task;
 
-/// The name of a column that no file has.
+/// A column name that occurs in no file.
 const ABSENT: &str = "\0";
 
-/// Rows, and the place of the first one in its file.
+/// A batch of rows, and the position of the first one in its file.
 pub(super) struct Chunk {
     pub(super) columns: Vec<ArrayRef>,
     pub(super) rows: usize,
@@ -37,7 +38,7 @@ pub(super) struct Rows {
     columns: Vec<(ArrowType, Option<ArrayRef>)>,
 }
 
-/// What a level of a file's schema has, and what the table's name mapping says of that level.
+/// The fields at one nesting level of a file's schema, and the table's name mapping for that level.
 #[derive(Clone, Copy)]
 struct Level<'a> {
     fields: &'a [FieldRef],
@@ -64,8 +65,8 @@ impl<'a> Level<'a> {
         match self.find(column) {
             Some(found) => Ok(Field::new(found.name(), self.within(&declared.data_type, column, found)?)),
             None if column.has_default => Err(format!(
-                "column `{}` has an initial default of format version 3, which is not supported: rewrite the files that lack it \
-                 (rewrite_data_files)",
+                "column `{}` has an initial default (format version 3), which is not supported: \
+                 rewrite the files that lack it (rewrite_data_files)",
                 column.name
             )),
             None => Ok(Field::new(ABSENT, declared.data_type.clone())),
@@ -133,7 +134,7 @@ impl Rows {
         let mapping =
             table.metadata.property("schema.name-mapping.default").map(serde_json::from_str::<Value>);
         let mapping =
-            mapping.transpose().map_err(|error| wrong(&format!("the name mapping is wrong: {error}")))?;
+            mapping.transpose().map_err(|error| wrong(&format!("invalid name mapping: {error}")))?;
         let level = Level { fields: schema.fields(), mapping: mapping.as_ref().unwrap_or(&Value::Null) };
         let (mut stored, mut made) = (Vec::new(), Vec::new());
         for (declared, column) in columns {

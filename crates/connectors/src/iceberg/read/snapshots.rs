@@ -1,4 +1,5 @@
-//! The table `orders$snapshots`: which snapshots `orders` has, so that people can name one.
+//! The `$snapshots` metadata table: `orders$snapshots` lists the snapshots of `orders`, so that users can
+//! select one.
 
 use std::sync::Arc;
 
@@ -17,10 +18,10 @@ use super::super::catalog::Place;
 use super::super::format::metadata::Snapshot;
 use crate::split_queue::SplitQueue;
 
-/// What its name ends with.
+/// The suffix of the metadata table's name.
 pub(crate) const END: &str = "$snapshots";
 
-/// The payload of its one split, once the rows are given.
+/// The payload of the only split after its rows have been emitted.
 const GIVEN: &[u8] = b"given";
 
 /// Its columns, as Iceberg has them.
@@ -36,7 +37,7 @@ pub(crate) fn columns() -> [Field; 6] {
     ]
 }
 
-/// The source, and its reader.
+/// The source of the `$snapshots` table, which is also its reader.
 #[derive(Clone)]
 pub(super) struct Snapshots {
     /// Of the table whose snapshots they are.
@@ -73,8 +74,8 @@ impl Snapshots {
         let mut wanted = Vec::new();
         for field in &self.wanted {
             let at = columns().iter().position(|known| known.name == field.name);
-            let at =
-                at.ok_or_else(|| table.wrong(format!("its snapshots have no column `{}`", field.name)))?;
+            let at = at
+                .ok_or_else(|| table.wrong(format!("the $snapshots table has no column `{}`", field.name)))?;
             wanted.push(held(&values[at], &field.data_type)?);
         }
         let options = RecordBatchOptions::new().with_row_count(Some(all.len()));

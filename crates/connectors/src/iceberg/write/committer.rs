@@ -1,10 +1,11 @@
-//! Which files make which snapshot, and that each does so once.
+//! The Iceberg committer: groups written files into snapshots and commits each exactly once.
 //!
-//! The rounds of all subtasks before a barrier are one snapshot. A later round of the same subtask that deletes keys is another one, since its
-//! deletes have to count for the rows of the first.
+//! The write rounds of all subtasks before a barrier form one snapshot. A later round of the same subtask
+//! that deletes keys forms a separate snapshot, because its deletes must apply to the rows of the first.
 //!
-//! Invariant: a snapshot's summary names its commit. Whoever is to commit looks for that in the very metadata that it builds on, and a catalog
-//! takes only one successor of that: so no commit is made twice, whoever repeats it and whenever.
+//! Invariant: a snapshot's summary records its commit id. The committer checks for that id in the same
+//! metadata on which it bases its commit, and the catalog accepts only one successor of that metadata. So a
+//! commit is never applied twice, whichever process retries it and whenever.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,18 +28,20 @@ use super::writer::Round;
 use super::{Target, check_writable};
 use crate::api::connector::Given;
 
-/// Keys of a summary: the commit, the sink and run of which it is, and its checkpoint.
+/// Snapshot summary keys: the commit id, the id of the sink and run, and the checkpoint id.
 const COMMIT: &str = "streamkeeper.commit-id";
 const STREAM: &str = "streamkeeper.sink-id";
 const CHECKPOINT: &str = "streamkeeper.checkpoint-id";
 
-/// How often a commit is tried while others come first, and while the catalog or the files are away; then the job restarts.
+/// Maximum retries of a commit after conflicts, and after transient catalog or storage failures. After that
+/// the job restarts.
 const MAX_CONFLICTS: u32 = 50;
 const MAX_FAILURES: u32 = 4;
 const MAX_PAUSE_MS: u64 = 2_000;
 const FRESH: Duration = Duration::from_secs(60);
 
-/// What becomes a snapshot. Checkpoints hold it, by the order of its fields.
+/// A pending commit, which becomes one snapshot. It is stored in checkpoints, so the field order must not
+/// change.
 #[derive(Debug, Serialize, Deserialize)]
 struct Commit {
     id: String,
@@ -59,7 +62,7 @@ pub(super) struct IcebergSink {
     fresh: Arc<Mutex<HashMap<String, Instant>>>,
 }
 
-/// Gathers the rounds of the writers.
+/// Collects the write rounds of all writers.
 struct Gatherer {
     sink: IcebergSink,
     stream: String,
@@ -71,12 +74,13 @@ struct Gatherer {
     metrics: Arc<TaskMetrics>,
 }
 
-/// In the state, in the place of rounds.
+/// Stored in the state in place of write rounds, once the table has been overwritten.
 const OVERWRITTEN: &[u8] = b"";
 
 fn decoded<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> OperatorResult<T> {
-    postcard::from_bytes(bytes)
-        .map_err(|e| OperatorError::fatal(format!("these are no files of an Iceberg table: {e}")))
+    postcard::from_bytes(bytes).map_err(|e| {
+        OperatorError::fatal(format!("cannot deserialize the pending files of an Iceberg table: {e}"))
+    })
 }
 
 impl Sink<RecordBatch> for IcebergSink {
@@ -109,8 +113,12 @@ fn snapshots(rounds: Vec<Round>) -> Vec<Vec<File>> {
 impl SinkWriter<RecordBatch> for Gatherer {
     fn write(&mut self, batch: RecordBatch) -> OperatorResult<()> {
         let rounds = batch.columns().first().and_then(|rounds| rounds.as_binary_opt::<i32>());
-        for round in
-            rounds.ok_or_else(|| OperatorError::fatal("the committer was given rows"))?.iter().flatten()
+        for round in rounds
+            .ok_or_else(|| {
+                OperatorError::fatal("the Iceberg committer received data rows instead of file lists")
+            })?
+            .iter()
+            .flatten()
         {
             let files = decoded::<Round>(round)?.files;
             let rows: i64 =
@@ -189,15 +197,15 @@ impl Commit {
             if table.storage.has(path)? {
                 continue;
             }
-            let what = format!("{path} of checkpoint {} is gone", self.checkpoint);
+            let what = format!("{path} of checkpoint {} is missing", self.checkpoint);
             if !have_expired {
                 return Err(table.wrong(format!(
                     "{what}, and was never committed: it may have been removed as an orphan"
                 )));
             }
             notice::warn(format_args!(
-                "Iceberg table `{}`: {what}. It is taken to have been committed, compacted and expired; if it was removed as an orphan, \
-                 its rows are missing",
+                "Iceberg table `{}`: {what}. Assuming that it was committed, compacted and expired; \
+                 if it was removed as an orphan, its rows are missing",
                 table.name
             ));
             return Ok(true);
@@ -262,12 +270,13 @@ impl Committer for IcebergSink {
                     Ok(false) if conflicts < MAX_CONFLICTS => conflicts += 1,
                     Ok(false) => {
                         return Err(OperatorError::recoverable(format!(
-                            "{}: others have committed first, {MAX_CONFLICTS} times in a row",
+                            "{}: the commit conflicted with concurrent commits {MAX_CONFLICTS} times \
+                             in a row",
                             self.target.place.description()
                         )));
                     }
                     Err(error) if error.is_recoverable() && failures < MAX_FAILURES => {
-                        notice::warn(format_args!("{error}; the commit is tried again"));
+                        notice::warn(format_args!("{error}; retrying the commit"));
                         failures += 1;
                     }
                     Err(error) => return Err(error),

@@ -1,6 +1,6 @@
-//! A Parquet file that is being written, in memory, and what a manifest says of it.
+//! Writes one Parquet file in memory, and computes the statistics for its manifest entry.
 //!
-//! Invariant: no value of a column is outside of its bounds.
+//! Invariant: every value of a column lies within the recorded bounds.
 
 use std::sync::Arc;
 
@@ -22,11 +22,12 @@ use super::super::format::schema::{Column, Schema, Type};
 use super::super::storage::Storage;
 use super::stored::field;
 
-/// Rows are encoded when they take so much; until then so many batches of them are made one.
+/// Buffered rows are encoded when they reach this size. Until then, their batches are concatenated whenever
+/// enough have accumulated.
 const WAITING_BYTES: usize = 2 << 20;
 const WAITING_BATCHES: usize = 16;
 
-/// The columns of some files.
+/// The schema and writer properties shared by files of one kind.
 pub(super) struct Layout {
     content: Content,
     pub(super) schema: Schema,
@@ -45,7 +46,7 @@ pub(super) struct OpenFile {
 }
 
 fn failed(error: ParquetError) -> OperatorError {
-    OperatorError::fatal(format!("rows cannot be written as Parquet: {error}"))
+    OperatorError::fatal(format!("cannot write rows as Parquet: {error}"))
 }
 
 impl Layout {

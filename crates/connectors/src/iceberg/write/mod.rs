@@ -1,11 +1,12 @@
-//! Writing a table. Subtasks write files side by side, and tell one committer of them before each barrier; that makes a snapshot of them when the
-//! checkpoint is complete.
+//! The Iceberg sink. Subtasks write files in parallel and report them to a single committer before each
+//! barrier. The committer turns them into a snapshot when the checkpoint completes.
 //!
-//! - `stored`: columns as Iceberg's files have them; `file`: one file, and what a manifest says of it
-//! - `writer`: rows into the files of their partitions, and changes into deletes
-//! - `committer`: which files make which snapshot, once; `snapshot`: its manifests
+//! - `stored`: converts columns to Iceberg's storage types; `file`: one file and its statistics
+//! - `writer`: routes rows to the files of their partitions, and turns changes into deletes
+//! - `committer`: commits snapshots exactly once; `snapshot`: writes their manifests
 //!
-//! Invariant: a file is whole and durable before the committer hears of it, and no part of the table before its checkpoint is complete.
+//! Invariant: a file is complete and durable before it is reported to the committer, and is not part of the
+//! table before its checkpoint completes.
 
 mod committer;
 mod file;
@@ -37,17 +38,18 @@ pub(super) const OPTIONS: &[Declared] = &[
     flag(
         "upsert-enabled",
         "`write.upsert.enabled`, else false",
-        "each row takes the place of the one with its primary key",
+        "each row replaces the row with the same primary key",
     ),
     choice(
         "distribution-mode",
         &["none", "hash", "range"],
-        "with these, each partition is written by one subtask, so that there are fewer files. Or `write.distribution-mode`",
+        "with `hash` or `range`, each partition is written by one subtask, which produces fewer \
+         files. Also `write.distribution-mode`",
     ),
     text(
         "target-file-size-bytes",
         "`write.target-file-size-bytes`, at most 128 MB",
-        "a file ends at this size, and at each checkpoint",
+        "files are rolled at this size, and at each checkpoint",
     ),
     text(
         "compression-codec",
@@ -55,10 +57,10 @@ pub(super) const OPTIONS: &[Declared] = &[
         "`gzip`, `lz4` or `uncompressed`; any other, also `zstd`, is written as `snappy`",
     ),
     text("write-format", "`write.format.default`", "only `parquet`"),
-    text("snapshot-property.*", "none", "goes into the summary of each snapshot"),
+    text("snapshot-property.*", "none", "added to the summary of each snapshot"),
 ];
 
-/// What a statement writes, and where.
+/// The table and branch that a statement writes to, and the write mode.
 struct Target {
     place: Place,
     /// The table as it is declared, with all options.
@@ -72,7 +74,7 @@ struct Target {
 pub(super) fn check_format(options: &Given) -> Result<(), String> {
     match options.get("write-format").or(options.get("write.format.default")) {
         Some(format) if !format.eq_ignore_ascii_case("parquet") => Err(format!(
-            "files of {} are not supported: set 'write.format.default' or 'write-format' to 'parquet'",
+            "{} files are not supported: set 'write.format.default' or 'write-format' to 'parquet'",
             format.to_ascii_uppercase()
         )),
         _ => Ok(()),
@@ -120,7 +122,7 @@ impl Target {
         }
         let overwrites = request.overwrites;
         if overwrites && request.changelog {
-            return Err(wrong("rows that change cannot overwrite a table".into()));
+            return Err(wrong("INSERT OVERWRITE does not support updating input".into()));
         }
         if is_upsert(&table.options) && !overwrites {
             request.warn_of_emptied(table, options);
@@ -167,8 +169,9 @@ fn check_writable(table: &Table, branch: &str) -> OperatorResult<()> {
             "encryption is not supported".to_owned()
         }
         2 => return Ok(()),
-        1 => "format version 1 is only read: let Flink or Spark set its 'format-version' to '2'".to_owned(),
-        version => format!("format version {version} is only read: write to a table of version 2"),
+        1 => "format version 1 is read-only: use Flink or Spark to set the table's 'format-version' to '2'"
+            .to_owned(),
+        version => format!("format version {version} is read-only: write to a version 2 table"),
     };
     Err(table.wrong(why))
 }

@@ -1,6 +1,7 @@
-//! The manifests and the manifest list of a new snapshot.
+//! Writes the manifests and the manifest list of a new snapshot.
 //!
-//! Invariant: a file that stays keeps its sequence numbers, in whatever manifest; so the same deletes count for it as before.
+//! Invariant: an existing file keeps its sequence numbers when it moves to another manifest, so the same
+//! deletes apply to it.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -14,13 +15,14 @@ use super::super::table::Table;
 use super::super::uuid;
 use crate::api::connector::Given;
 
-/// Small manifests are merged when there are so many of a kind, so that a snapshot's list does not grow with each commit.
+/// Small manifests of one kind are merged when there are this many, so that the manifest list does not grow
+/// with each commit.
 const MERGE_COUNT: usize = 100;
 const SMALL_BYTES: i64 = 1 << 20;
-/// Of a manifest that is written.
+/// Maximum number of entries in a written manifest.
 const MAX_ENTRIES: usize = 50_000;
 
-/// A snapshot whose files are written, and that is not committed.
+/// A snapshot whose manifests are written, but which is not yet committed.
 pub(super) struct Draft {
     pub(super) snapshot: Snapshot,
     directory: String,
@@ -30,7 +32,7 @@ pub(super) struct Draft {
     counts: [[i64; 6]; 2],
 }
 
-/// What summaries count, with the word for what is removed.
+/// The counters in a snapshot summary, each with the prefix of its key for removals.
 const TOTALS: [(&str, &str); 6] = [
     ("data-files", "deleted"),
     ("records", "deleted"),
@@ -63,7 +65,8 @@ pub(super) fn check_one_spec(table: &Table, branch: &str) -> OperatorResult<()> 
     };
     if table.manifests(head)?.iter().any(is_other) {
         return Err(table.wrong(
-            "it has files that are partitioned in an earlier way, whose rows would not be replaced: rewrite them first (rewrite_data_files)",
+            "the table has files with an older partition spec, whose rows would not be overwritten: \
+             rewrite them first (rewrite_data_files)",
         ));
     }
     Ok(())
@@ -123,7 +126,7 @@ impl Draft {
     pub(super) fn discard(self, table: &Table) {
         let mut files = self.written.iter().chain([&self.snapshot.manifest_list]);
         if let Err(error) = files.try_for_each(|file| table.storage.remove(file)) {
-            tracing::warn!("a file of a commit that was not made stays: {error}");
+            tracing::warn!("cannot delete a file of a failed commit: {error}");
         }
     }
 
@@ -144,7 +147,7 @@ impl Draft {
             let path = format!("{}/{:032x}-m{}.avro", self.directory, uuid()?, self.written.len());
             let written = Manifest::write(path, (&table.metadata, &self.snapshot), entries);
             let (manifest, bytes) =
-                written.map_err(|why| table.wrong(format!("a manifest cannot be written: {why}")))?;
+                written.map_err(|why| table.wrong(format!("cannot write a manifest: {why}")))?;
             table.storage.write(&manifest.path, bytes)?;
             self.written.push(manifest.path.clone());
             self.manifests.push(manifest);

@@ -1,4 +1,4 @@
-//! Columns as Iceberg's files have them: of its types, and each field with its id.
+//! Converts Arrow columns to the types of Iceberg's data files, and attaches field ids.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub(super) fn stored(array: &ArrayRef, column: &Column, to: &Field) -> Result<Ar
         (DataType::Binary, DataType::FixedSizeBinary(length)) => {
             let values = array.as_binary::<i32>();
             if values.iter().flatten().any(|value| value.len() != *length as usize) {
-                return Err(wrong(format!("a value has not exactly {length} bytes")));
+                return Err(wrong(format!("a value is not exactly {length} bytes long")));
             }
             Arc::new(FixedSizeBinaryArray::try_from_sparse_iter_with_size(values.iter(), *length)?)
         }

@@ -1,9 +1,10 @@
-//! A subtask's rows into the files of their partitions. What it has written between two reports to the committer is a *round*.
+//! Writes a subtask's rows to the files of their partitions. The files written between two reports to the
+//! committer are a *round*.
 //!
-//! A key that is deleted goes into a file of equality deletes, which count for the rows of earlier snapshots. A row of the same round is deleted by
-//! its place.
+//! A deleted key goes to an equality delete file, which applies to the rows of earlier snapshots. A row
+//! written in the same round is deleted by position.
 //!
-//! Invariant: a round leaves at most one row of each key in a partition.
+//! Invariant: a round leaves at most one row per key in a partition.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,11 +31,12 @@ use super::file::{Layout, OpenFile};
 use super::stored::stored;
 use super::{Target, check_format, is_upsert};
 
-/// A file is in memory until it ends.
+/// Maximum file size. A file is buffered in memory until it is closed.
 const MAX_FILE_BYTES: usize = 128 << 20;
-/// Of all open files: above it the largest end.
+/// Maximum total size of all open files. Above it, the largest are closed.
 const MAX_OPEN_BYTES: usize = 256 << 20;
-/// A round ends early when its keys take so much, each with so much beside itself, or when it has so many partitions or files.
+/// A round ends early when its keys reach this size, including a fixed overhead per key, or when it has too
+/// many partitions or files.
 const MAX_KEY_BYTES: usize = 256 << 20;
 const ENTRY_BYTES: usize = 56;
 const MAX_FILES: usize = 10_000;
@@ -43,7 +45,8 @@ const MAX_FILES: usize = 10_000;
 const INSERT: i8 = 0;
 const UPDATE_AFTER: i8 = 2;
 
-/// What the committer is told. Checkpoints hold it, by the order of its fields.
+/// The files that one subtask reports to the committer. It is stored in checkpoints, so the field order must
+/// not change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Round {
     pub(super) subtask: usize,
@@ -63,7 +66,7 @@ struct Open {
     partitions: HashMap<Partition, Files>,
 }
 
-/// What all partitions have in common.
+/// Writer state shared by all partitions.
 struct Shared {
     table: Table,
     subtask: usize,
@@ -86,7 +89,7 @@ struct Keys {
     upserts: bool,
 }
 
-/// Those of a partition.
+/// The open files and tracked keys of one partition.
 #[derive(Default)]
 struct Files {
     rows: Option<OpenFile>,
@@ -165,7 +168,7 @@ impl Open {
             let stored = stored(array, column, field).and_then(|array| {
                 match column.required && array.null_count() > 0 {
                     true => Err(ArrowError::InvalidArgumentError(
-                        "it is required, and a value is NULL".to_owned(),
+                        "the column is required, but a value is NULL".to_owned(),
                     )),
                     false => Ok(array),
                 }
@@ -317,7 +320,7 @@ impl Shared {
             let dropped = (field.transform == Transform::Void).then(|| (Vec::new(), Type::Int));
             dropped.or_else(|| way_to(&columns, field.source)).ok_or_else(|| {
                 table.wrong(format!(
-                    "it is partitioned by `{}`, whose column the job does not write",
+                    "the table is partitioned by `{}`, but the job does not write its source column",
                     field.name
                 ))
             })
@@ -334,9 +337,8 @@ impl Shared {
         let is_outside = |way: &[usize]| upserts && way.first().is_some_and(|at| !key.contains(at));
         if let Some((way, _)) = sources.iter().find(|(way, _)| is_outside(way)) {
             let name = &columns[way[0]].name;
-            return Err(table.wrong(format!(
-                "for upserts the PRIMARY KEY must have `{name}`, by which it is partitioned"
-            )));
+            return Err(table
+                .wrong(format!("for upserts the PRIMARY KEY must include the partition column `{name}`")));
         }
         if upserts || target.changelog || target.overwrites {
             super::snapshot::check_one_spec(&table, &target.branch)?;
@@ -373,7 +375,7 @@ impl Shared {
         {
             let unknown = || {
                 self.table.wrong(format!(
-                    "a row has no partition by `{}`, which is {}",
+                    "cannot compute a row's partition field `{}` with the transform {}",
                     field.name,
                     field.transform.name()
                 ))

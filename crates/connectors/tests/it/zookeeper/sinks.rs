@@ -156,7 +156,7 @@ fn what_is_too_large_or_no_name_is_refused() {
     assert!(large.contains("'sink.max-document-size'") && large.contains("/out/a"), "{large}");
     for name in ["", "/a", "a/", "a//b", "../x"] {
         let error = writer.write(batch(&[(3, name, 1)])).unwrap_err().to_string();
-        assert!(error.contains("is no name of a znode"), "{error}");
+        assert!(error.contains("is not a valid name for a znode"), "{error}");
     }
 }
 
@@ -182,7 +182,7 @@ fn anothers_edit_is_written_over_or_fails_the_sink() {
         match committed {
             Ok(()) => assert!(!fails && now == r#"{"n":3}"#, "{policy} {now}"),
             Err(error) => {
-                assert!(fails && now == "foreign" && error.to_string().contains("somebody else"), "{error}")
+                assert!(fails && now == "foreign" && error.to_string().contains("another client"), "{error}")
             }
         }
     }

@@ -14,7 +14,7 @@ fn refused(reason: impl Into<String>) -> io::Error {
 
 pub(super) fn read(bytes: Vec<u8>, name: Option<SheetName>) -> io::Result<Sheet> {
     let damaged = |e: &dyn std::fmt::Display| {
-        refused(format!("it is no workbook that can be read ({e}); is it protected by a password?"))
+        refused(format!("it is not a readable workbook ({e}); is it protected by a password?"))
     };
     let mut book = open_workbook_auto_from_rs(Cursor::new(bytes)).map_err(|e| damaged(&e))?;
     let is_shown = |sheet: &&calamine::Sheet| {
@@ -26,7 +26,7 @@ pub(super) fn read(bytes: Vec<u8>, name: Option<SheetName>) -> io::Result<Sheet>
         let all = book.sheet_names();
         let found = all.iter().find(|known| known.to_lowercase() == wanted.as_str().to_lowercase());
         let found = found.ok_or_else(|| {
-            refused(format!("there is no sheet '{}' in it, but {}", wanted.as_str(), all.join(", ")))
+            refused(format!("there is no sheet '{}'; the sheets are {}", wanted.as_str(), all.join(", ")))
         })?;
         let range = book.worksheet_range(found).map_err(|e| damaged(&e))?;
         return Ok(Sheet { name: found.clone(), others: Vec::new(), text: Arc::new(text(&range)) });
@@ -143,7 +143,7 @@ mod tests {
         let notes = read(bytes.clone(), SheetName::new("read ME")).unwrap();
         assert_eq!(*notes.text, b"Exported today\n");
         let missing = read(bytes, SheetName::new("x")).err().unwrap().to_string();
-        assert_eq!(missing, "there is no sheet 'x' in it, but Read me, Umsätze");
+        assert_eq!(missing, "there is no sheet 'x'; the sheets are Read me, Umsätze");
         assert!(read(b"PK\x03\x04".to_vec(), None).is_err());
     }
 }

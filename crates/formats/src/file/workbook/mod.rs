@@ -1,7 +1,8 @@
-//! A sheet of a workbook (`.xlsx`, `.xls`, `.ods`) as CSV text, with dates and numbers as programs write them.
+//! Converts a sheet of a workbook (`.xlsx`, `.xls`, `.ods`) to CSV text, with dates and numbers in
+//! machine-readable form.
 //!
-//! Invariant: a cell that is a date in the workbook is one in the text, whatever it looks like there; a text is that text, and an error has no
-//! value.
+//! Invariant: a date cell becomes a date, whatever its display format; a text cell is unchanged; an error
+//! cell has no value.
 
 #[cfg(feature = "xlsx")]
 mod cells;
@@ -15,9 +16,10 @@ use std::time::SystemTime;
 #[cfg(feature = "xlsx")]
 use self::cells::read;
 
-/// Larger ones are refused: a workbook is held in memory.
+/// Maximum size of a workbook, which is held in memory.
 const MAX_BYTES: u64 = 512 << 20;
-/// Sheets whose text is kept, since whoever finds their columns reads them next; and the longest of these.
+/// The number of sheets whose text is cached, because a read usually follows schema inference. The next
+/// constant limits their size.
 const KEPT: usize = 4;
 const KEPT_BYTES: usize = 64 << 20;
 
@@ -26,7 +28,7 @@ const KEPT_BYTES: usize = 64 << 20;
 pub(crate) const XLSX_DISABLED: &str =
     "workbook support is not included in this build: rebuild with the Cargo feature `xlsx`, or use CSV";
 
-/// The name of a sheet: as many bytes as Excel has characters for it, in any language.
+/// A sheet name, with enough bytes for Excel's maximum name length in any language.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SheetName {
     bytes: [u8; 124],

@@ -1,4 +1,4 @@
-//! Which record is the header.
+//! Detects which record of a CSV file is the header.
 
 use std::ops::Range;
 
@@ -9,21 +9,21 @@ use super::layout::filled;
 use crate::csv::{Records, count_titles, is_row_of_units};
 use crate::value_types::Seen;
 
-/// A header is looked for in so many records.
+/// The number of leading records searched for a header.
 const HEADER_RECORDS: usize = 20;
-/// So many records below it tell what a column holds.
+/// The number of records below a header candidate that are sampled for column types.
 const BELOW: usize = 1_000;
-/// A name of a column is hardly longer.
+/// Maximum plausible length of a column name.
 const NAME_CHARS: usize = 64;
 
-/// The ways in which a column may be written, the usual one first.
+/// The number and date notations to try, the standard one first.
 const WAYS: [Written; 3] = [
     Written { decimal: None, dates: None },
     Written { decimal: Some(b','), dates: Some(DateOrder::Dmy) },
     Written { decimal: Some(b'.'), dates: Some(DateOrder::Mdy) },
 ];
 
-/// What the rows below a record have in common.
+/// The column types of the rows below a header candidate.
 struct Below(Vec<(Seen, Written)>);
 
 impl Below {

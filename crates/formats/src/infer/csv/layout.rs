@@ -1,13 +1,13 @@
-//! How a text of CSV is laid out: what divides its fields, which record is the header, and what stands around the rows.
+//! Infers the layout of a CSV file: its delimiter, its header, and the lines around the data rows.
 
 use streamkeeper_types::text::number::trim;
 
 use crate::csv::{CsvOptions, Records, TAIL_BYTES, notes};
 use crate::infer::Sample;
 
-/// What may stand between fields, the likeliest first.
+/// Candidate delimiters, the likeliest first.
 const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
-/// So many records tell the delimiter.
+/// The number of records sampled to detect the delimiter.
 const DELIMITER_RECORDS: usize = 1_000;
 
 /// The delimiter that a first line `sep=;` tells spreadsheets, and how long that line is.

@@ -1,8 +1,10 @@
-//! Columns of CSV text, as programs write it and as people save it.
+//! Infers the schema of CSV files, whether machine-generated or saved by hand.
 //!
-//! - `layout`: what divides the fields, and what stands around the rows; `header`: which record names the columns; `spelling`: how numbers and dates are written
+//! - `layout`: the delimiter and the lines around the data; `header`: the header record; `spelling`: number
+//!   and date notation
 //!
-//! Invariant: a file whose header is its first line, and whose values are written as the format has them, needs no option but those of Flink.
+//! Invariant: a file whose header is its first line, and whose values use the format's standard notation,
+//! needs only Flink's options.
 
 mod header;
 pub(super) mod layout;
@@ -22,9 +24,9 @@ use crate::csv::{CsvOptions, OTHER_DECIMAL, Records, column_names, count_titles,
 use crate::file::workbook::is_workbook;
 use crate::value_types::{Place, Seen};
 
-/// So many records of each file tell the types.
+/// The number of records per file that are sampled for types.
 const RECORDS: usize = 100_000;
-/// A header is looked for in so many records.
+/// The number of leading records searched for a header.
 const HEADER_RECORDS: usize = 100;
 
 /// The records of a file, and which of them are rows.
@@ -139,7 +141,7 @@ pub(super) fn infer(samples: &[Sample], delimiter: Option<u8>, given: &Given) ->
     }
     if files.iter().all(|file| file.records.len() == 0) {
         let reason = files.iter().find_map(|file| file.records.malformed.clone());
-        return Err(reason.unwrap_or_else(|| "its first record is longer than what is looked at".into()));
+        return Err(reason.unwrap_or_else(|| "its first record is longer than the sample".into()));
     }
     files.retain(|file| file.widths().any(|width| width > 0));
     let Some(first) = files.first() else { return Err("there are only empty lines in it".into()) };
@@ -223,8 +225,8 @@ fn names(files: &mut [File<'_>], given: &Given) -> Result<Option<Vec<String>>, S
         });
         let Some(own) = own else {
             return Err(format!(
-                "{} begins with column names, and {} does not begin with the same: read them one by one, or name those that go \
-                 together with a pattern",
+                "{} begins with column names, and {} does not begin with the same: read them \
+                 separately, or select matching files with a pattern",
                 files[0].sample.name, file.sample.name
             ));
         };

@@ -1,6 +1,7 @@
-//! How the people who wrote a table spell its numbers and dates.
+//! Infers the number and date notation of a CSV table.
 //!
-//! A column where it is clear speaks for those where it is not; one that is clearly of the other way is read in its own. What stays ambiguous is told.
+//! Unambiguous columns decide for ambiguous ones; a column that clearly uses the other notation is read in
+//! its own. Remaining ambiguity is reported.
 
 use std::cmp::Ordering;
 
@@ -35,7 +36,7 @@ fn ways(text: &[u8], possible: u8, plain: &mut Vec<u8>) -> u8 {
     ways
 }
 
-/// What the values of a column have in common.
+/// The notations that are consistent with all values of a column.
 struct Column {
     ways: u8,
     /// One of them that can be read in several.
@@ -54,7 +55,7 @@ impl Column {
     }
 }
 
-/// What was found out of a table.
+/// The inferred notation of a table, with remarks for the user.
 #[derive(Default)]
 pub(super) struct Spelling {
     pub(super) written: Written,
@@ -164,7 +165,8 @@ fn dates(names: &[String], columns: &[(usize, Column)], spelling: &mut Spelling)
         spelling.written.dates = dates().any(|(_, column)| !is_unclear(column)).then_some(DateOrder::Ymd);
         let example = String::from_utf8_lossy(&column.example).into_owned();
         spelling.remarks.push(format!(
-            "`{}` stays text, since {example} may begin with a day or a month: /*+ OPTIONS('csv.date-order' = 'DMY') */ or 'MDY' says which",
+            "`{}` stays text, since {example} may begin with a day or a month: choose with /*+ \
+             OPTIONS('csv.date-order' = 'DMY') */ or 'MDY'",
             names[*at]
         ));
     }
@@ -201,7 +203,8 @@ fn numbers(
     {
         let example = String::from_utf8_lossy(&column.example).into_owned();
         spelling.remarks.push(format!(
-            "{example} in `{}` is read with a decimal {own}: /*+ OPTIONS('csv.decimal-separator' = '{}') */ reads the other number",
+            "{example} in `{}` is read with a decimal {own}: /*+ OPTIONS('csv.decimal-separator' = \
+             '{}') */ selects the other separator",
             names[*at],
             if is_comma { '.' } else { ',' }
         ));
@@ -210,7 +213,8 @@ fn numbers(
     if let Some((at, column)) = numbers().find(|(_, column)| is_comma && comma > 0 && has_comma(column)) {
         let (name, example) = (&names[*at], String::from_utf8_lossy(&column.example));
         spelling.remarks.push(format!(
-            "{example} in `{name}` is read with a decimal comma, as in other columns: /*+ OPTIONS('{OTHER_DECIMAL}' = '{name}') */ reads the other number"
+            "{example} in `{name}` is read with a decimal comma, as in other columns: /*+ \
+             OPTIONS('{OTHER_DECIMAL}' = '{name}') */ selects the other separator"
         ));
     }
     if !is_needed && (!is_comma || numbers().next().is_none()) {

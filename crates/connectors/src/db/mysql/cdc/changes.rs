@@ -1,6 +1,8 @@
-//! From the events of committed transactions to rows. Does no I/O but through [`Catalog`] and [`Compare`].
+//! Converts the binlog events of committed transactions into rows. Does I/O only through [`Catalog`] and
+//! [`Compare`].
 //!
-//! Invariant: once the window is decided, the rows collected are exactly the changes between the progress that was taken last and the progress now.
+//! Invariant: once the chunk window is resolved, the buffered rows are exactly the changes between the last
+//! progress taken and the current progress.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -24,10 +26,10 @@ use super::window::{Change, Compare, Window};
 use crate::db::cdc::{Rows, Wanted};
 use crate::db::mysql::client::Reader;
 
-/// Tables get new numbers whenever the server opens them.
+/// Maximum number of cached table maps. The server assigns a new table id whenever it opens a table.
 const MAX_MAPS: usize = 4096;
 
-/// What is wanted of the log.
+/// The tables, columns and key to capture from the binlog.
 #[derive(Clone)]
 pub(super) struct Interest {
     pub(super) pattern: Pattern,
@@ -36,7 +38,7 @@ pub(super) struct Interest {
     pub(super) key: Vec<String>,
 }
 
-/// How the rows of a table are read from events.
+/// Decodes a table's rows from row events, based on its table map event.
 struct Map {
     /// The event that has said so.
     event: Vec<u8>,
@@ -53,7 +55,7 @@ pub(super) struct Changes {
     pub(super) told: Told,
 }
 
-/// What was made of the log's events.
+/// The rows and table state derived from the binlog events so far.
 pub(super) struct Told {
     interest: Interest,
     zone: Zone,
@@ -97,14 +99,18 @@ impl Changes {
     /// Takes the server's next event, when [`Changes::step`] has nothing to do.
     pub(super) fn take(&mut self, event: &[u8]) -> OperatorResult<()> {
         self.log.take(event).map_err(|reason| {
-            OperatorError::fatal(format!("the log behind {}: {reason}", self.log.at.offset))
+            OperatorError::fatal(format!("cannot decode the binlog after {}: {reason}", self.log.at.offset))
         })
     }
 
     /// Makes rows of one event. False: there is none.
     pub(super) fn step(&mut self, server: &mut (impl Catalog + Compare)) -> OperatorResult<bool> {
         let told = &mut self.told;
-        match self.log.next().map_err(|reason| OperatorError::fatal(format!("the log: {reason}")))? {
+        match self
+            .log
+            .next()
+            .map_err(|reason| OperatorError::fatal(format!("cannot decode the binlog: {reason}")))?
+        {
             None => return Ok(false),
             Some(Step::End) => {
                 (told.within, told.seen) = (0, 0);
@@ -201,14 +207,16 @@ impl Told {
         let name = || [map.database, map.table].map(String::from_utf8_lossy).join(".");
         let stored = map.columns().ok_or_else(|| {
             OperatorError::fatal(format!(
-                "table {} has a column whose form is not known. If it is a time of before MySQL 5.6, run ALTER TABLE … FORCE",
+                "table {} has a column with an unknown storage format. If it is a temporal column \
+                 from before MySQL 5.6, run ALTER TABLE … FORCE",
                 name()
             ))
         })?;
         if table.is_none() {
             notice::warn(format_args!(
-                "table {} fits the pattern, and is not read: it was not there when the job began. \
-                 'scan.newly-added-table.enabled' = 'true' adds such tables when it is restored",
+                "table {} matches the pattern, but is not captured: it did not exist when the job \
+                 started. With 'scan.newly-added-table.enabled' = 'true', such tables are added when \
+                 the job is restored",
                 name()
             ));
         }
@@ -237,11 +245,12 @@ impl Told {
             || !stored.iter().zip(known.iter().map(|column| &column.kind)).all(fits)
         {
             let why = match table.assumed {
-                Some(_) => "they were changed behind the place where reading began",
-                None => "they were changed by a statement that is not in the log",
+                Some(_) => "they were changed after the start position",
+                None => "they were changed by a statement that is not in the binlog",
             };
             return Err(OperatorError::fatal(format!(
-                "table {name} has other columns in the log than are known of it: {why}. Start the job anew, with 'scan.startup.mode' = 'initial'"
+                "the columns of table {name} in the binlog differ from its known schema: {why}. \
+                 Restart the job from scratch, with 'scan.startup.mode' = 'initial'"
             )));
         }
         let reading = self.reading(table)?;
@@ -250,7 +259,7 @@ impl Told {
         {
             let column = &known[source.at].name;
             return Err(OperatorError::fatal(format!(
-                "column `{column}` of table {name} is COMPRESSED, and cannot be read from the log"
+                "column `{column}` of table {name} is COMPRESSED, and cannot be read from the binlog"
             )));
         }
         if table.assumed.as_ref().is_some_and(|assumed| !assumed.is_used) {
@@ -268,7 +277,8 @@ impl Told {
         let which = || table.map_or_else(|| "a table".to_owned(), |table| format!("table {}", table.name));
         let mut rest = event.rows.map_err(|setting| {
             OperatorError::fatal(format!(
-                "the log does not have the whole rows of {}: set {setting} in the server and in all sessions, and start the job anew",
+                "the binlog does not contain full row images of {}: set {setting} on the server and \
+                 in all sessions, and restart the job from scratch",
                 which()
             ))
         })?;
@@ -277,7 +287,7 @@ impl Told {
             let sides = [event.has_old, event.has_new];
             for (image, _) in self.images.iter_mut().zip(sides).filter(|(_, is_there)| *is_there) {
                 map.decode(&mut rest, image, &mut self.places).ok_or_else(|| {
-                    OperatorError::fatal(format!("the log has a malformed row of {}", which()))
+                    OperatorError::fatal(format!("the binlog has a malformed row of {}", which()))
                 })?;
             }
             let is_new = count(&mut self.seen, &mut self.within);
@@ -444,9 +454,10 @@ mod tests {
 
     #[test]
     fn rows_of_another_layout_are_refused() {
-        for (columns, said) in
-            [("id date", "other columns in the log"), ("di int", "has no column `id`; it has `di`")]
-        {
+        for (columns, said) in [
+            ("id date", "differ from its known schema"),
+            ("di int", "has no column `id`; its columns are `di`"),
+        ] {
             let words = format!("[|CREATE TABLE t ({columns})|{{|t|+1|}}");
             let error = read(&mut changes(&Progress::default()), &words, 9).expect_err(columns).to_string();
             assert!(error.contains(said), "{error}");

@@ -1,4 +1,4 @@
-//! MySQL's character sets. The log has texts as their columns store them.
+//! Decodes MySQL's character sets. The binlog stores strings in their column's character set.
 
 use encoding_rs::Encoding;
 

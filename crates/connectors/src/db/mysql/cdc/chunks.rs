@@ -1,7 +1,8 @@
-//! Reads tables in chunks, in the order of their keys, while their log is followed. No lock is taken, and no transaction stays open.
+//! The incremental snapshot: reads tables in chunks, in key order, while the binlog is streamed. It takes no
+//! locks and keeps no transaction open.
 //!
-//! Each chunk is told as it is at the place that the log was read up to ([`Window`]). So a reader can go on behind any chunk, and each change that is told
-//! is of a row that was.
+//! Each chunk is emitted as of the current binlog position ([`Window`]). So a reader can resume after any
+//! chunk, and every emitted change refers to a row that was already emitted.
 
 use std::time::Duration;
 
@@ -13,9 +14,9 @@ use super::progress::{KeyColumn, Name, Read};
 use super::texts::Texts;
 use super::window::Window;
 
-/// A chunk ends when its rows are this long, however few they are.
+/// Maximum size of a chunk, however few rows it has.
 const MAX_CHUNK_BYTES: usize = 32 << 20;
-/// After so many attempts a warning says why a table is not read.
+/// After this many attempts, a warning explains why a table has not been read.
 const MANY_ATTEMPTS: u32 = 100;
 
 impl Session<'_> {
@@ -52,7 +53,8 @@ impl Session<'_> {
             attempts = if is_told { 0 } else { attempts + 1 };
             if attempts == MANY_ATTEMPTS {
                 notice::warn(format_args!(
-                    "table {name} waits for a moment in which it does not change. With a PRIMARY KEY it would not have to"
+                    "the snapshot of table {name} is waiting for a moment without concurrent \
+                     changes. A PRIMARY KEY would avoid this wait"
                 ));
             }
         }
@@ -83,7 +85,7 @@ impl Session<'_> {
             Read::UpTo { key: known, .. } if known == key => {}
             Read::UpTo { last, .. } if !last.is_empty() => {
                 return Err(self.server.fatal(format!(
-                    "table {} has got another key while it was read. Start the job anew",
+                    "the key of table {} changed during its snapshot. Restart the job from scratch",
                     table.name
                 )));
             }

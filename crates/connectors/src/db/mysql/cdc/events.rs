@@ -1,4 +1,4 @@
-//! The events of the binary log, version 4, of MySQL and MariaDB: the few that tell transactions, statements and rows.
+//! Decodes the transaction, statement and row events of the MySQL and MariaDB binlog (version 4).
 
 use super::place::Gtid;
 use super::stored::Stored;
@@ -7,9 +7,9 @@ use crate::db::mysql::client::Reader;
 const HEADER: usize = 19;
 const ROTATE: u8 = 4;
 const FORMAT: u8 = 15;
-/// Of an event that a reader may pass over if it does not know it.
+/// Header flag of an event that a reader may skip if it does not know the type.
 const IGNORABLE: u64 = 0x80;
-/// In a session's `sql_mode`.
+/// A bit of a session's `sql_mode`.
 const NO_BACKSLASH_ESCAPES: u64 = 1 << 20;
 
 pub(super) struct Event<'a> {
@@ -49,7 +49,7 @@ pub(super) struct Query<'a> {
     pub(super) collation: Option<u16>,
 }
 
-/// How the rows of a table are stored in the events that follow.
+/// A table map event: describes how a table's rows are stored in the following events.
 pub(super) struct TableMap<'a> {
     pub(super) id: u64,
     pub(super) database: &'a [u8],
@@ -102,11 +102,11 @@ pub(super) fn decode(event: &[u8]) -> Result<Event<'_>, String> {
     let field = |at: usize, bytes| Reader(&header[at..]).number(bytes).unwrap_or_default();
     let code = header[4];
     let body = match code {
-        26 => return Err("the server has noted an incident: changes are missing in it".into()),
+        26 => return Err("the server logged an incident event: changes are missing from the binlog".into()),
         40 => return Err("a transaction is compressed: set binlog_transaction_compression = OFF".into()),
         165 => return Err("a statement is compressed: set log_bin_compress = OFF".into()),
         43..=159 | 172.. if field(17, 2) & IGNORABLE == 0 => {
-            return Err(format!("events of type {code} are not known"));
+            return Err(format!("unknown event type {code}"));
         }
         _ => body_of(code, field(5, 4) as u32, Reader(body))
             .ok_or_else(|| format!("an event of type {code} is malformed"))?,

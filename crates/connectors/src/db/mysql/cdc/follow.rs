@@ -1,4 +1,4 @@
-//! Reads the log, and hands on its rows with the progress.
+//! Streams the binlog, and emits its rows together with the progress.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +15,14 @@ use crate::db::cdc::{Log, Outlet};
 use crate::db::mysql::client::{Address, Connection};
 use crate::db::{Failure, Role};
 
-/// The server says so often that it is there, and where its log ends.
+/// How often the server sends a heartbeat with the end position of its binlog.
 const HEARTBEAT: Duration = Duration::from_millis(500);
-/// If it says nothing for so long it is lost.
+/// The connection counts as lost if the server sends nothing for this long.
 const SILENCE: Duration = Duration::from_secs(120);
-/// However much else is in the server's log, rows and the progress are handed on so often.
+/// Rows and progress are emitted at least this often, however many unrelated events the binlog has.
 const NOTE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One attempt to read.
+/// The state of one attempt to read the binlog.
 pub(super) struct Session<'a> {
     pub(super) settings: &'a Settings,
     pub(super) server: Server,
@@ -48,7 +48,8 @@ impl Log for Settings {
         if !is_restored {
             if !outlet.is_first && self.start == Start::Initial {
                 notice::warn(format_args!(
-                    "the job has failed before its first checkpoint, and reads {} anew: a sink that has shown rows keeps those that were deleted since",
+                    "the job failed before its first checkpoint, and takes a new snapshot of {}: a \
+                     sink that already published rows keeps those that were deleted in the meantime",
                     self.names
                 ));
             }
@@ -58,7 +59,7 @@ impl Log for Settings {
         self.go_on(told, &mut server)?;
         let zone = self.zone.or_else(|| told.zone.parse().ok());
         let zone = zone.ok_or_else(|| {
-            server.fatal(format!("its time zone {} is not known: set 'server-time-zone'", told.zone))
+            server.fatal(format!("unknown server time zone {}: set 'server-time-zone'", told.zone))
         })?;
         let mut changes = Changes::new(&self.interest, zone, told);
         changes.told.is_restored = is_restored;
@@ -67,7 +68,7 @@ impl Log for Settings {
             changes.log.at.offset = Offset::default();
         }
         let stream = (!self.is_bounded()).then(|| open(&self.address, &told.at)).transpose();
-        let stream = stream.map_err(|failure| server.failed("cannot read the log", failure))?;
+        let stream = stream.map_err(|failure| server.failed("cannot read the binlog", failure))?;
         let mut session =
             Session { settings: self, server, changes, stream, told, outlet, sent_at: Instant::now() };
         match session.run() {
@@ -105,15 +106,17 @@ fn open(address: &Address, from: &Place) -> Result<Connection, Failure> {
     connection.run(settings.as_bytes(), &mut |_| true)?;
     // Nobody gives such an id to a server, and readers of the same table do not have to agree on theirs.
     let mut id = [0; 4];
-    SystemRandom::new().fill(&mut id).map_err(|_| Failure::settings("there is no random number"))?;
+    SystemRandom::new()
+        .fill(&mut id)
+        .map_err(|_| Failure::settings("the system's random number generator failed"))?;
     let id = u32::from_le_bytes(id) >> 2 | 1 << 30;
     match &from.gtids {
         Some(Gtids::MySql(servers)) => connection.ask_for_log_without(id, &encoded(servers))?,
         Some(Gtids::MariaDb(_)) => connection.ask_for_log(id, "", 4)?,
         None => {
             let offset = u32::try_from(from.offset.bytes);
-            let offset = offset
-                .map_err(|_| Failure::settings("the server cannot be asked for an offset beyond 4 GiB"))?;
+            let offset =
+                offset.map_err(|_| Failure::settings("cannot request a binlog offset beyond 4 GiB"))?;
             connection.ask_for_log(id, &from.offset.file, offset)?;
         }
     }
@@ -122,7 +125,7 @@ fn open(address: &Address, from: &Place) -> Result<Connection, Failure> {
 
 /// What ends an attempt that nobody waits for.
 pub(super) fn unwanted() -> OperatorError {
-    OperatorError::fatal("nobody wants more")
+    OperatorError::fatal("the source reader was closed")
 }
 
 impl Session<'_> {
@@ -160,10 +163,10 @@ impl Session<'_> {
                 let at = &self.told.at;
                 let at = at.gtids.as_ref().map_or_else(|| at.offset.to_string(), Gtids::to_string);
                 if !failure.may_pass && failure.is("HY000") {
-                    failure.message += ". If that log was deleted, changes are missing: start the job anew, and let the server keep its \
-                                        log for longer (binlog_expire_logs_seconds)";
+                    failure.message += ". If that binlog was purged, changes are missing: restart the job from scratch, \
+                     and increase the server's binlog retention (binlog_expire_logs_seconds)";
                 }
-                return Err(self.server.failed(&format!("cannot read the log behind {at}"), failure));
+                return Err(self.server.failed(&format!("cannot read the binlog after {at}"), failure));
             }
         }
         while self.changes.step(&mut self.server)? {

@@ -1,4 +1,4 @@
-//! Points, lines and polygons as the JSON that Flink CDC makes of them.
+//! Converts MySQL geometry values (points, lines and polygons) to the JSON that Flink CDC produces.
 
 use std::io::Write as _;
 

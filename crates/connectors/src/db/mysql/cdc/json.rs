@@ -1,4 +1,4 @@
-//! MySQL's binary form of JSON, as the text that the server writes of it.
+//! Converts MySQL's binary JSON to the text that the server would return.
 
 use std::io::Write as _;
 
@@ -8,9 +8,9 @@ use streamkeeper_types::text::number::write_i64;
 use super::packed::{decimal, write_clock, write_date_of, write_datetime};
 use crate::db::mysql::client::Reader;
 
-/// The server takes no deeper documents.
+/// The server's limit on nesting depth.
 const MAX_DEPTH: usize = 101;
-/// Parts of a damaged document may name each other.
+/// Maximum output size. The parts of a corrupt document may refer to each other.
 const MAX_BYTES: usize = 1 << 30;
 
 /// Appends a document. `None`: it is malformed.

@@ -1,6 +1,7 @@
-//! The columns of a table in their order, as CREATE TABLE makes them and ALTER TABLE changes them.
+//! Tracks a table's columns through CREATE TABLE and ALTER TABLE statements.
 //!
-//! The log has values by their places and in their stored forms. Names, signs, character sets and the labels of an ENUM are known only from here.
+//! The binlog identifies values only by position and storage format. Column names, signedness, character sets
+//! and ENUM labels are known only from here.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +20,7 @@ pub(super) struct Column {
     pub(super) kind: Kind,
 }
 
-/// What a column's values mean.
+/// The logical type of a column.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Kind {
     Signed,
@@ -47,7 +48,7 @@ pub(super) enum Kind {
     Other(String),
 }
 
-/// With what the parts of a table's definition begin that are no columns.
+/// Keywords that start a clause of a table definition that is not a column.
 const NO_COLUMNS: &[&str] = &[
     "CHECK",
     "CONSTRAINT",

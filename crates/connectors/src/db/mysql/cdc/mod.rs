@@ -1,10 +1,14 @@
-//! `mysql-cdc`: tables of MySQL and MariaDB and all that changes in them, by the options of Flink CDC.
+//! The `mysql-cdc` connector: a snapshot of MySQL or MariaDB tables, followed by their changes. It takes the
+//! options of Flink CDC.
 //!
-//! - `setup`: what has to be there, and where reading begins; `server`: what the server is asked
-//! - `follow`: reads the log, and between its transactions the tables' `chunks`; `window`: what changes meanwhile; `progress`, `place`: how far it has come
-//! - `events`: what the log consists of; `transactions`: those that were committed; `changes`: from them to rows
-//! - `statements`: what happens to tables; `layout`: their columns; `words`: what statements consist of
-//! - `stored`, `packed`, `json`: from the log's values to `texts`; `reading`: from these to batches, with `charset` and `geometry`
+//! - `setup`: prerequisites and the start position; `server`: queries to the server
+//! - `follow`: streams the binlog, and reads snapshot `chunks` between its transactions; `window`: changes
+//!   during a chunk; `progress`, `place`: the checkpointed position
+//! - `events`: binlog events; `transactions`: filters committed transactions; `changes`: converts them to
+//!   rows
+//! - `statements`: DDL statements; `layout`: table columns; `words`: the SQL tokenizer
+//! - `stored`, `packed`, `json`: decode binlog values into `texts`; `reading`: converts those to batches,
+//!   with `charset` and `geometry`
 
 mod changes;
 mod charset;
@@ -60,7 +64,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
     ..Connector::new("mysql-cdc")
 };
 
-/// Where to begin when there is no checkpoint.
+/// The startup mode, used when there is no checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Start {
     /// With the tables, and then their log.
@@ -74,7 +78,7 @@ enum Start {
     At(Place),
 }
 
-/// What a table's options say.
+/// The parsed options of a `mysql-cdc` table.
 struct Settings {
     address: Address,
     /// The patterns of databases and tables, for messages.
@@ -101,7 +105,7 @@ fn table_source(
     };
     if let Some(column) = table.columns.iter().find(|column| !has_form(&column.data_type.kind)) {
         return Err(ConnectorError::invalid(format!(
-            "table `{}`: connector 'mysql-cdc' has no form for column `{}` of type {}",
+            "table `{}`: connector 'mysql-cdc' does not support column `{}` of type {}",
             table.name, column.name, column.data_type
         )));
     }
@@ -112,7 +116,11 @@ fn table_source(
     });
     let chunk_rows = match options.number::<u32>("scan.incremental.snapshot.chunk.size")? {
         Some(0) => {
-            return Err(options.invalid("scan.incremental.snapshot.chunk.size", "0", "a number of rows"));
+            return Err(options.invalid(
+                "scan.incremental.snapshot.chunk.size",
+                "0",
+                "a positive number of rows",
+            ));
         }
         rows => rows.unwrap_or(8096) as usize,
     };
@@ -142,9 +150,7 @@ fn table_source(
 fn pattern(option: &str, options: &Options<'_>) -> Result<Regex, ConnectorError> {
     let text = options.required(option)?;
     let whole = RegexBuilder::new(&format!("^(?:{text})$")).case_insensitive(true).build();
-    whole.map_err(|_| {
-        options.invalid(option, text, "a name, or a regular expression that does not look around")
-    })
+    whole.map_err(|_| options.invalid(option, text, "a name, or a regular expression without lookaround"))
 }
 
 fn start(options: &Options<'_>) -> Result<Start, ConnectorError> {
@@ -168,7 +174,7 @@ fn start(options: &Options<'_>) -> Result<Start, ConnectorError> {
 fn place(options: &Options<'_>) -> Result<Place, ConnectorError> {
     for name in ["skip-events", "skip-rows"] {
         if let Some(count) = options.get(name).filter(|count| *count != "0") {
-            return Err(options.invalid(name, count, "0: reading begins with a whole transaction"));
+            return Err(options.invalid(name, count, "0: reading must start at a transaction boundary"));
         }
     }
     if let Some(text) = options.get("gtid-set") {
@@ -189,9 +195,7 @@ fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError
     let parameters: Vec<String> =
         parameters.map(|(name, value)| format!("{name}={}", encoded(&value).replace('+', "%20"))).collect();
     let mut address = Address::of_url(&format!("///?{}", parameters.join("&"))).map_err(|expected| {
-        ConnectorError::invalid(format!(
-            "table `{table}`: 'jdbc.properties.*' are to be as in a URL, {expected}"
-        ))
+        ConnectorError::invalid(format!("table `{table}`: 'jdbc.properties.*' is not {expected}"))
     })?;
     for name in &address.ignored {
         options.warn_ignored(&format!("jdbc.properties.{name}"));

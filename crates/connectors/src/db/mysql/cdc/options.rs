@@ -1,4 +1,4 @@
-//! What may be given for a table of `mysql-cdc`.
+//! Declares the table options of `mysql-cdc`.
 
 use streamkeeper_formats::declared::{Declared, choice, flag, needless, only, secret, text};
 
@@ -9,43 +9,57 @@ pub(super) const OPTIONS: &[Declared] = &[
     text("port", "3306", ""),
     text("username", "required", ""),
     secret("password", "required", ""),
-    text("database-name", "required", "a name, or a regular expression of names, whatever their case"),
-    text("table-name", "required", "the same: several tables may have the same columns"),
+    text("database-name", "required", "a name or a regular expression, case-insensitive"),
+    text(
+        "table-name",
+        "required",
+        "a name or a regular expression; several tables with the same columns can match",
+    ),
     text(
         "server-time-zone",
-        "the server's",
-        "in which a `timestamp` is read as TIMESTAMP, and a `datetime` as TIMESTAMP_LTZ: `Asia/Shanghai`, `+08:00`",
+        "server setting",
+        "the zone used to read a `timestamp` as TIMESTAMP, and a `datetime` as TIMESTAMP_LTZ: \
+         `Asia/Shanghai`, `+08:00`",
     ),
     choice(
         "scan.startup.mode",
         &["initial", "latest-offset", "earliest-offset", "specific-offset", "timestamp", "snapshot"],
-        "only the log, from its end, its beginning, a place or a time on; or only the tables as they are",
+        "the other modes read only the binlog (from its end, its start, an offset or a time), or \
+         only the snapshot",
     ),
-    text("scan.startup.specific-offset.file", "none", "with the next: where a transaction begins"),
+    text(
+        "scan.startup.specific-offset.file",
+        "none",
+        "with the next option: the binlog offset of the start of a transaction",
+    ),
     text("scan.startup.specific-offset.pos", "none", ""),
     text(
         "scan.startup.specific-offset.gtid-set",
         "none",
-        "instead of these: all transactions before the place",
+        "instead of file and position: the GTIDs of all transactions before the start",
     ),
-    text("scan.startup.specific-offset.skip-events", "0", "nothing else is taken, as of the next"),
+    text("scan.startup.specific-offset.skip-events", "0", "only 0 is supported, also for the next option"),
     text("scan.startup.specific-offset.skip-rows", "0", ""),
-    text("scan.startup.timestamp-millis", "none", "since the epoch; the log has whole seconds"),
-    text("scan.incremental.snapshot.chunk.size", "8096", "so many rows are read by one query"),
+    text(
+        "scan.startup.timestamp-millis",
+        "none",
+        "epoch milliseconds; the binlog has a precision of seconds",
+    ),
+    text("scan.incremental.snapshot.chunk.size", "8096", "rows per snapshot query"),
     flag(
         "scan.newly-added-table.enabled",
         "`false`",
-        "a restored job reads tables as well that fit the pattern only now, with `initial`",
+        "with `initial`, a restored job also captures tables that newly match the pattern",
     ),
     APPEND_ONLY,
     text("connect.timeout", "30 s", ""),
-    text("connect.max-retries", "3", "after a lost connection"),
+    text("connect.max-retries", "3", "retries after a lost connection"),
     text(
         "jdbc.properties.*",
         "none",
         "the parameters of a [URL](jdbc.md#mysql-and-mariadb), such as those of [TLS](jdbc.md#tls)",
     ),
-    text("debezium.database.ssl.mode", "`preferred`", "another name of `jdbc.properties.sslMode`"),
+    text("debezium.database.ssl.mode", "`preferred`", "alias of `jdbc.properties.sslMode`"),
     only("debezium.snapshot.mode", "initial"),
     only("use.legacy.json.format", "false"),
     needless("chunk-key.even-distribution.factor.lower-bound"),

@@ -1,4 +1,4 @@
-//! The texts of decimal numbers and times, as MySQL packs them in rows and in JSON.
+//! Decodes MySQL's packed binary DECIMAL and temporal values, in rows and in JSON, to text.
 
 pub(super) fn big_endian(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))

@@ -1,10 +1,11 @@
-//! Places in the log: by file and offset, which hold on one server, and by GTIDs, which hold on its replicas as well.
+//! Binlog positions: file and offset, which are valid on one server, and GTIDs, which are also valid on its
+//! replicas.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A place in the files of one server.
+/// A file name and byte offset in one server's binlog.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Offset {
     pub(super) file: String,
@@ -25,17 +26,17 @@ impl fmt::Display for Offset {
     }
 }
 
-/// What names a transaction on all servers.
+/// A global transaction identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Gtid {
     MySql { server: [u8; 16], number: u64 },
     MariaDb { domain: u32, server: u32, number: u64 },
 }
 
-/// The first and the last number of each run, ascending.
+/// Ascending intervals of transaction numbers, each given by its first and last number.
 type Runs = Vec<(u64, u64)>;
 
-/// All transactions before a place.
+/// A GTID set: all transactions before a binlog position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Gtids {
     /// By the server that made them.

@@ -1,6 +1,7 @@
-//! How far tables and their log were read: what a checkpoint holds.
+//! The checkpointed state of the MySQL CDC source: snapshot progress and binlog position.
 //!
-//! Invariant: what was told is, of each table, the rows that its [`Read`] names, as they were at the place in the log.
+//! Invariant: for each table, the rows emitted so far are those covered by its [`Read`], as of the binlog
+//! position.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub(super) struct Progress {
     pub(super) tables: Arc<Tables>,
 }
 
-/// A place between two transactions.
+/// A binlog position between two transactions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Place {
     pub(super) offset: Offset,
@@ -77,7 +78,7 @@ pub(super) struct Table {
     pub(super) read: Read,
 }
 
-/// A layout that the server has shown at a later place than was read.
+/// Marks a table layout that was fetched from the server at a later binlog position than the one being read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Assumed {
     pub(super) at: Offset,
@@ -85,7 +86,7 @@ pub(super) struct Assumed {
     pub(super) is_used: bool,
 }
 
-/// Which rows of a table were told.
+/// Which rows of a table the snapshot has emitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Read {
     Nothing,

@@ -1,4 +1,5 @@
-//! What is read of a table with a certain layout, and how its texts become the values of batches.
+//! Selects the columns to read from a table with a given layout, and converts their text values to Arrow
+//! columns.
 
 use std::io::Write as _;
 use std::net::Ipv6Addr;
@@ -48,7 +49,7 @@ impl Reading {
                     table.layout.columns.iter().map(|column| quoted(&column.name)).collect();
                 let (table, there) = (&table.name, there.join(", "));
                 return Err(OperatorError::fatal(format!(
-                    "table {table} has no column `{name}`; it has {there}"
+                    "table {table} has no column `{name}`; its columns are {there}"
                 )));
             };
             let kind = table.layout.columns[at].kind.clone();
@@ -91,7 +92,7 @@ impl Reading {
             };
             if source.push(text, column, field.data_type.nullable, self.zone, room).is_none() {
                 return Err(OperatorError::fatal(format!(
-                    "table {}{}: column `{}` of type {}: {} does not fit",
+                    "table {}{}: column `{}` of type {}: cannot convert the value {}",
                     self.name,
                     self.which(row),
                     field.name,

@@ -1,4 +1,4 @@
-//! What the server is asked beside its log: how it is set, where its log ends, and what its tables are like.
+//! Queries the MySQL server for its variables, its current binlog position and its table definitions.
 
 use std::collections::HashMap;
 
@@ -15,9 +15,9 @@ use super::words::{Words, tokens};
 use crate::db::mysql::client::{Address, Connection, Value};
 use crate::db::{Failure, Role};
 
-/// The SQL state of a table that is not there.
+/// The SQLSTATE for a table that does not exist.
 const NO_TABLE: &str = "42S02";
-/// Of a query that compares keys, about.
+/// Approximate maximum size of a query that compares keys.
 const MAX_QUERY_BYTES: usize = 256 << 10;
 
 const VARIABLES: &str = "'binlog_alter_two_phase', 'binlog_format', 'binlog_row_image', 'binlog_row_value_options', \
@@ -123,7 +123,7 @@ impl Server {
         self.rows(what, query)?
             .into_iter()
             .next()
-            .ok_or_else(|| self.fatal(format!("{what}: there is no answer")))
+            .ok_or_else(|| self.fatal(format!("{what}: the query returned no result")))
     }
 
     pub(super) fn run(&mut self, what: &str, statement: &str) -> OperatorResult<()> {
@@ -159,7 +159,7 @@ impl Server {
             self.variable("version").split('.').map(|number| number.parse::<u32>().unwrap_or_default());
         let is_renamed = !self.is_mariadb() && (version.next(), version.next()) >= (Some(8), Some(2));
         let query = if is_renamed { "SHOW BINARY LOG STATUS" } else { "SHOW MASTER STATUS" };
-        let [file, bytes, only, without] = self.row("cannot ask where the log ends", query)?;
+        let [file, bytes, only, without] = self.row("cannot query the current binlog position", query)?;
         Ok((Offset { file, bytes: self.number(&bytes)? }, only, without))
     }
 
@@ -169,16 +169,16 @@ impl Server {
     }
 
     fn number(&self, text: &str) -> OperatorResult<u64> {
-        text.parse().map_err(|_| self.fatal(format!("it says '{text}' where a number is expected")))
+        text.parse().map_err(|_| self.fatal(format!("expected a number, but the server returned '{text}'")))
     }
 
     /// Whether queries see all transactions before `at`, behind which so many were read. A transaction is in the log a moment before it is seen.
     pub(super) fn shows_all_before(&mut self, at: &Offset, later: u64) -> OperatorResult<bool> {
-        let what = "cannot ask what is committed";
+        let what = "cannot query the committed transactions";
         if self.is_mariadb() {
             let rows = self.rows(what, "SHOW STATUS LIKE 'binlog\\_snapshot\\_%'")?;
             let [[_, file], [_, bytes]] = &rows[..] else {
-                return Err(self.fatal(format!("{what}: there is no answer")));
+                return Err(self.fatal(format!("{what}: the query returned no result")));
             };
             return Ok(Offset { file: file.clone(), bytes: self.number(bytes)? }.reaches(at));
         }
@@ -201,20 +201,18 @@ impl Server {
         let text = match shown.and_then(|_| self.try_rows(&format!("SHOW CREATE TABLE {}", name.quoted()))) {
             Ok(rows) => rows.into_iter().next().map(|[_, text]| text).unwrap_or_default(),
             Err(failure) if failure.is(NO_TABLE) => return Ok(None),
-            Err(failure) => return Err(self.failed(&format!("cannot look at table {name}"), failure)),
+            Err(failure) => return Err(self.failed(&format!("cannot inspect table {name}"), failure)),
         };
         let tokens = tokens(&text, true, usize::MAX);
         let mut words = Words(&tokens);
         while { words }.enclosed().is_none() && words.skip() {}
         let layout = Layout::created(words, || self.charset_of_database(&name.database))?;
-        layout
-            .map(Some)
-            .ok_or_else(|| self.fatal(format!("the definition of table {name} is not understood")))
+        layout.map(Some).ok_or_else(|| self.fatal(format!("cannot parse the definition of table {name}")))
     }
 
     /// The primary key of a table, or else another whose columns are NOT NULL; empty: it has none.
     pub(super) fn key(&mut self, name: &Name) -> OperatorResult<Vec<KeyColumn>> {
-        let what = format!("cannot look at table {name}");
+        let what = format!("cannot inspect table {name}");
         let parts: Vec<[String; 11]> = self.rows(&what, &format!("SHOW INDEX FROM {}", name.quoted()))?;
         let columns: Vec<[String; 3]> =
             self.rows(&what, &format!("SHOW FULL COLUMNS FROM {}", name.quoted()))?;
@@ -245,14 +243,14 @@ impl Catalog for Server {
             "SELECT COALESCE(MAX(DEFAULT_CHARACTER_SET_NAME), @@character_set_server) FROM information_schema.SCHEMATA WHERE SCHEMA_NAME = {}",
             literal(database)
         );
-        self.row("cannot ask for a character set", &query).map(|[charset]| charset)
+        self.row("cannot query a character set", &query).map(|[charset]| charset)
     }
 
     fn charset_of_collation(&mut self, number: u16) -> OperatorResult<String> {
         let query = format!(
             "SELECT COALESCE(MAX(CHARACTER_SET_NAME), 'utf8mb4') FROM information_schema.COLLATIONS WHERE ID = {number}"
         );
-        self.row("cannot ask for a character set", &query).map(|[charset]| charset)
+        self.row("cannot query a character set", &query).map(|[charset]| charset)
     }
 
     fn folds_names(&self) -> bool {
@@ -269,7 +267,7 @@ impl Compare for Server {
             let [digits] =
                 self.row("cannot compare keys", &format!("SELECT CONCAT({}) AS c", comparisons.join(", ")))?;
             if digits.len() != keys.len() {
-                return Err(self.fatal(format!("it does not say which keys come before ({last})")));
+                return Err(self.fatal(format!("unexpected result when comparing keys with ({last})")));
             }
             answers.extend(digits.bytes().map(|digit| digit == b'1'));
         }

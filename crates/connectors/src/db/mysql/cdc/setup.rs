@@ -1,4 +1,5 @@
-//! What has to be there before anything is read, and what to do about what is missing; where reading begins, and whether it can go on.
+//! Checks the prerequisites of MySQL CDC and reports how to meet them, determines the start position, and
+//! verifies that a restored job can resume.
 
 use std::sync::Arc;
 
@@ -14,10 +15,10 @@ use super::server::{Server, literal};
 use super::statements::Catalog;
 use super::{Settings, Start};
 
-/// How often it is tried to find a moment at which no table changes its columns.
+/// Maximum attempts to read all table schemas without a concurrent schema change.
 const MOST_TRIES: u32 = 100;
 
-/// What the server's variables have to be, if it has them.
+/// The required values of server variables, where the server has them.
 const NEEDED: [(&str, &str); 7] = [
     ("log_bin", "ON"),
     ("binlog_format", "ROW"),
@@ -28,7 +29,8 @@ const NEEDED: [(&str, &str); 7] = [
     ("binlog_alter_two_phase", "OFF"),
 ];
 
-/// For so many seconds a replica that was promoted may still lack what was read from its primary.
+/// How many seconds to wait for a promoted replica to catch up with the transactions already read from its
+/// primary.
 const CATCH_UP_SECONDS: u32 = 5;
 
 /// Refuses a server whose log does not have all changes as whole rows.
@@ -43,7 +45,8 @@ pub(super) fn check_variables(server: &Server) -> OperatorResult<()> {
         return Ok(());
     }
     Err(server.fatal(format!(
-        "its log cannot be read as it is set: {}. Put the same into its configuration; sessions that are open keep their settings",
+        "the binlog settings do not support CDC: {}. Also add the settings to the server's \
+         configuration; open sessions keep their old values",
         advice.join("; ")
     )))
 }
@@ -57,7 +60,7 @@ impl Settings {
         while !is_settled {
             if tries == MOST_TRIES {
                 return Err(OperatorError::recoverable(format!(
-                    "the tables {} change their columns all the time",
+                    "cannot read consistent schemas of the tables {}: their columns keep changing",
                     self.names
                 )));
             }
@@ -75,7 +78,7 @@ impl Settings {
             Start::Initial | Start::Snapshot | Start::Latest => None,
             Start::At(place) => Some(place.clone()),
             Start::Earliest(not_before) => {
-                let [file] = server.row("cannot ask where the log begins", "SHOW BINARY LOGS")?;
+                let [file] = server.row("cannot list the binlog files", "SHOW BINARY LOGS")?;
                 Some(Place { offset: Offset { file, bytes: 4 }, not_before: *not_before, ..Place::default() })
             }
         };
@@ -101,11 +104,12 @@ impl Settings {
 
     fn names(&self, server: &mut Server) -> OperatorResult<Vec<Name>> {
         let query = "SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE FROM information_schema.TABLES WHERE TABLE_TYPE NOT LIKE '%VIEW' ORDER BY 1, 2";
-        let mut rows = server.rows("cannot look for tables", query)?;
+        let mut rows = server.rows("cannot list tables", query)?;
         rows.retain(|[database, table, _]| self.interest.pattern.has(database, table));
         if let Some([database, table, kind]) = rows.iter().find(|[.., kind]| kind != "BASE TABLE") {
-            return Err(server
-                .fatal(format!("{database}.{table} is {kind}: only the log of plain tables can be read")));
+            return Err(
+                server.fatal(format!("{database}.{table} is {kind}: only base tables can be captured"))
+            );
         }
         Ok(rows.into_iter().map(|[database, table, _]| Name { database, table }).collect())
     }
@@ -138,9 +142,9 @@ impl Settings {
             return Ok(zone);
         }
         let query = "SELECT TIMESTAMPDIFF(MINUTE, NOW(), CONVERT_TZ(NOW(), '+00:00', @@global.time_zone))";
-        let [minutes] = server.row("cannot ask for the time zone", query)?;
+        let [minutes] = server.row("cannot query the time zone", query)?;
         let minutes: i32 =
-            minutes.parse().map_err(|_| server.fatal(format!("its time zone {zone} is not known")))?;
+            minutes.parse().map_err(|_| server.fatal(format!("unknown server time zone {zone}")))?;
         let zone = format!(
             "{}{:02}:{:02}",
             if minutes < 0 { '-' } else { '+' },
@@ -149,7 +153,8 @@ impl Settings {
         );
         if needs_zone && self.zone.is_none() && server.variable("system_time_zone") != "UTC" {
             notice::warn(format_args!(
-                "times of {} are read as at {zone}, where the server's clock is now, in summer as in winter: 'server-time-zone' names its zone",
+                "timestamps of {} are read with the server's current offset {zone}, ignoring \
+                 daylight saving time: set 'server-time-zone' to the server's zone",
                 self.names
             ));
         }
@@ -171,7 +176,8 @@ impl Settings {
         }
         if progress.names != self.names && progress.within > 0 {
             return Err(server.fatal(format!(
-                "the checkpoint is in the middle of a transaction, and goes on only with the tables {}: restore another one",
+                "the checkpoint was taken in the middle of a transaction, and can only be restored \
+                 with the tables {}: restore another checkpoint",
                 progress.names
             )));
         }
@@ -179,7 +185,8 @@ impl Settings {
         tables.retain(|table| self.interest.pattern.has(&table.name.database, &table.name.table));
         if let Some(table) = tables.iter().find(|table| table.read == Read::Some) {
             return Err(server.fatal(format!(
-                "table {} was read in part, and has no key by which to read on. Start the job anew; with a PRIMARY KEY this does not happen",
+                "cannot resume the partial snapshot of table {}, which has no key. Restart the job \
+                 from scratch; a PRIMARY KEY avoids this",
                 table.name
             )));
         }
@@ -199,7 +206,7 @@ impl Settings {
 
 /// Where the log ends. If there are GTIDs they count, and the offset is at them or behind them.
 fn end(server: &mut Server) -> OperatorResult<Place> {
-    let what = "cannot ask where the log ends";
+    let what = "cannot query the current binlog position";
     let gtids = if server.is_mariadb() {
         Gtids::of_mariadb(&server.row::<1>(what, "SELECT @@global.gtid_binlog_pos")?[0])
     } else if server.variable("gtid_mode") == "ON" {
@@ -217,22 +224,26 @@ fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
         let has = |list: &str| list.split(',').any(|database| database == name.database);
         if if only.is_empty() { has(&without) } else { !has(&only) } {
             return Err(server.fatal(format!(
-                "table {name} is not in its log: change --binlog-do-db or --binlog-ignore-db"
+                "table {name} is excluded from the binlog: change --binlog-do-db or --binlog-ignore-db"
             )));
         }
     }
     let lacks_replicated =
         ["log_slave_updates", "log_replica_updates"].iter().any(|name| server.variable(name) == "OFF");
     if lacks_replicated && server.variable("read_only") != "OFF" {
-        return Err(server.fatal("it is read-only, and what it gets as a replica is not in its log: start it with --log-slave-updates"));
+        return Err(server.fatal(
+            "the server is a read-only replica that does not write replicated changes to its binlog: \
+         start it with --log-slave-updates",
+        ));
     }
     let query = "SELECT CONSTRAINT_SCHEMA, TABLE_NAME, CONSTRAINT_NAME FROM information_schema.REFERENTIAL_CONSTRAINTS \
                  WHERE DELETE_RULE IN ('CASCADE', 'SET NULL') OR UPDATE_RULE IN ('CASCADE', 'SET NULL')";
-    for [database, table, key] in server.rows("cannot look for foreign keys", query)? {
+    for [database, table, key] in server.rows("cannot list foreign keys", query)? {
         let name = Name { database, table };
         if tables.iter().any(|table| table.name == name) {
             notice::warn(format_args!(
-                "what foreign key {key} deletes or changes in table {name} by itself is not in the log, and as in Flink it is not told"
+                "cascading deletes and updates by foreign key {key} in table {name} are not in the \
+                 binlog, so as in Flink they are not captured"
             ));
         }
     }
@@ -242,19 +253,29 @@ fn check_logged(tables: &[Table], server: &mut Server) -> OperatorResult<()> {
 fn check_place(at: &Place, is_other: bool, server: &mut Server) -> OperatorResult<()> {
     match &at.gtids {
         None if is_other => Err(server.fatal(format!(
-            "it is another server than the one whose log was read up to {}. Only with gtid_mode = ON can a job go on with a replica: start it anew",
+            "this is not the server whose binlog was read up to {}. Failing over to a replica \
+             requires gtid_mode = ON: restart the job from scratch",
             at.offset
         ))),
         Some(gtids @ Gtids::MySql(_)) if !server.is_mariadb() => {
-            let query = format!("SELECT WAIT_FOR_EXECUTED_GTID_SET({}, {CATCH_UP_SECONDS})", literal(&gtids.to_string()));
-            match server.row("cannot look for what was read", &query)? {
+            let query = format!(
+                "SELECT WAIT_FOR_EXECUTED_GTID_SET({}, {CATCH_UP_SECONDS})",
+                literal(&gtids.to_string())
+            );
+            match server.row("cannot check the executed GTID set", &query)? {
                 [late] if late == "0" => Ok(()),
-                _ => Err(server.fatal(format!("it lacks transactions that were read already, of {gtids}. Start the job anew"))),
+                _ => Err(server.fatal(format!(
+                    "the server lacks transactions of {gtids} that were already read. Restart the job \
+                 from scratch"
+                ))),
             }
         }
         // MariaDB says itself if it lacks them.
         Some(Gtids::MariaDb(_)) if server.is_mariadb() => Ok(()),
-        Some(gtids) => Err(server.fatal(format!("the GTIDs {gtids} are of another kind of server"))),
+        Some(gtids) => {
+            Err(server
+                .fatal(format!("the GTIDs {gtids} are from a different server flavor (MySQL or MariaDB)")))
+        }
         None => Ok(()),
     }
 }

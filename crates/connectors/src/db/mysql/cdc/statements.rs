@@ -1,4 +1,4 @@
-//! What the statements in the log do to the tables that are read. Does no I/O but through [`Catalog`].
+//! Applies the DDL statements in the binlog to the captured tables. Does I/O only through [`Catalog`].
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use super::place::Offset;
 use super::progress::{Assumed, Name, Read, Table, Tables};
 use super::words::{Token, Words, tokens};
 
-/// Of so many tables that are not read the layout is kept.
+/// Maximum number of uncaptured tables whose layout is tracked.
 const MAX_OTHERS: usize = 16;
-/// Within so many tokens a statement that writes has named its table.
+/// A DML statement names its table within this many tokens.
 const HEAD: usize = 12;
 
-/// What the log does not tell, as the server has it now.
+/// Fetches the server's current schema information, which the binlog does not contain.
 pub(super) trait Catalog {
     /// With the end of the log at that moment. `None`: there is no such table.
     fn layout(&mut self, name: &Name) -> OperatorResult<Option<(Layout, Offset)>>;
@@ -27,7 +27,7 @@ pub(super) trait Catalog {
     fn folds_names(&self) -> bool;
 }
 
-/// Which tables are read.
+/// Selects the captured tables.
 #[derive(Debug, Clone)]
 pub(super) struct Pattern {
     pub(super) database: Regex,
@@ -42,7 +42,7 @@ impl Pattern {
     }
 }
 
-/// A statement of the log.
+/// A statement from the binlog.
 pub(super) struct Statement<'a> {
     pub(super) text: &'a str,
     /// Of names that say none.
@@ -52,7 +52,7 @@ pub(super) struct Statement<'a> {
     pub(super) at: Offset,
 }
 
-/// Follows one statement.
+/// Applies one statement to the tracked tables.
 pub(super) struct Follower<'a> {
     pub(super) statement: &'a Statement<'a>,
     pub(super) pattern: &'a Pattern,
@@ -103,7 +103,8 @@ impl Follower<'_> {
             let name = self.name(&mut words);
             if let Some(name) = name.filter(|name| self.find(name).is_some()) {
                 notice::warn(format_args!(
-                    "table {name} was truncated: as in Flink, its rows are not taken back. DELETE takes them back"
+                    "table {name} was truncated: as in Flink, its rows are not retracted. Use DELETE \
+                     to retract them"
                 ));
                 self.touched.push(name);
             }
@@ -121,7 +122,8 @@ impl Follower<'_> {
             notice::lost(
                 0,
                 format_args!(
-                    "a session with another binlog_format than ROW seems to have changed table {}: the log has its statement, and not the rows",
+                    "a session whose binlog_format is not ROW seems to have changed table {}: the \
+                     binlog has the statement, but not the rows",
                     table.name
                 ),
             );
@@ -240,7 +242,8 @@ impl Follower<'_> {
         let moves_rows = ["DROP PARTITION", "TRUNCATE PARTITION", "EXCHANGE PARTITION", "IMPORT"];
         if clauses.iter().any(|clause| { *clause }.take_any(&moves_rows)) {
             notice::warn(format_args!(
-                "ALTER TABLE has added or removed rows of table {}: as in Flink they are not told, since the log does not have them",
+                "ALTER TABLE added or removed rows of table {}: as in Flink they are not captured, \
+                 because the binlog does not contain them",
                 table.name
             ));
         }
@@ -256,7 +259,8 @@ impl Follower<'_> {
         }
         let Some(layout) = altered else {
             return Err(OperatorError::fatal(format!(
-                "it is not known what this makes of the columns of table {}: {}. Start the job anew",
+                "cannot determine how this statement changes the columns of table {}: {}. Restart \
+                 the job from scratch",
                 table.name,
                 shorten(self.statement.text.as_bytes())
             )));
@@ -271,8 +275,9 @@ impl Follower<'_> {
             return Ok(());
         }
         Err(OperatorError::fatal(format!(
-            "the columns of table {} were changed at {}, and rows before that were read by those that it has now. Start the job anew, behind that \
-             place or with 'scan.startup.mode' = 'initial'",
+            "the columns of table {} were changed at {}, but earlier rows were decoded with the \
+             current columns. Restart the job from scratch, after that position or with \
+             'scan.startup.mode' = 'initial'",
             table.name, self.statement.at
         )))
     }
@@ -293,7 +298,8 @@ impl Follower<'_> {
                 original.as_ref().or(moved.as_ref()).or(ahead.as_ref()).map(|table| table.read.clone());
             if is_read && read.is_none() {
                 notice::warn(format_args!(
-                    "table {from} is now {to}: what changes in it is read, but not the rows that it has"
+                    "table {from} was renamed to {to}: its changes are captured, but not its \
+                     existing rows"
                 ));
             }
             self.add(to, layout, read.unwrap_or(Read::All))?;
@@ -301,7 +307,7 @@ impl Follower<'_> {
         }
         for Table { name, .. } in left {
             notice::warn(format_args!(
-                "table {name} has another name now, and is read no more. Its rows are not taken back"
+                "table {name} was renamed, and is no longer captured. Its rows are not retracted"
             ));
         }
         Ok(())
@@ -313,7 +319,7 @@ impl Follower<'_> {
         for name in names.filter(|name| is_gone(name)).cloned().collect::<Vec<_>>() {
             if self.remove(&name).is_some() {
                 notice::warn(format_args!(
-                    "table {name} was dropped: as in Flink, its rows are not taken back"
+                    "table {name} was dropped: as in Flink, its rows are not retracted"
                 ));
             }
         }

@@ -1,6 +1,7 @@
-//! Values as the log stores them, and the texts that a query gives of the same values.
+//! Decodes binlog values into the text that a query returns for the same values.
 //!
-//! Invariant: a row of the log and the same row of a query have the same texts, so that one way leads from both to batches.
+//! Invariant: a row has the same text whether it comes from the binlog or from a query, so both share one
+//! conversion to batches.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -13,7 +14,7 @@ use super::layout::Kind;
 use super::packed::{big_endian, decimal, decimal_bytes, write_clock, write_datetime, write_day};
 use crate::db::mysql::client::Reader;
 
-/// The form of a column's values.
+/// The storage format of a column's values in the binlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stored {
     /// Of so many bytes.

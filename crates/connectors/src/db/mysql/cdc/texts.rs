@@ -1,8 +1,8 @@
-//! Rows as texts, in which both the log and queries give them.
+//! Rows of text values: the common representation of binlog rows and query results.
 
 use std::ops::Range;
 
-/// Rows that all have the same number of values.
+/// A buffer of text rows that all have the same number of values.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Texts {
     pub(super) bytes: Vec<u8>,

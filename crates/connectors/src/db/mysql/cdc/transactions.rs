@@ -1,7 +1,8 @@
-//! Cuts the log into transactions, and gives the events of those that were committed. Does no I/O.
+//! Splits the binlog into transactions, and yields the events of the committed ones. Does no I/O.
 //!
-//! The log has others as well: the beginning of one that a crash has cut off, XA transactions that are rolled back later, changes behind a savepoint.
-//! So events are held until their transaction's end. Invariant: `at` is the place before the transaction whose events are given.
+//! The binlog also contains uncommitted changes: a transaction cut off by a crash, XA transactions that are
+//! rolled back later, and changes after a savepoint. So events are buffered until their transaction ends.
+//! Invariant: `at` is the position before the transaction whose events are being yielded.
 
 use streamkeeper_text::base64;
 
@@ -11,9 +12,10 @@ use super::progress::Place;
 use super::statements::Pattern;
 use crate::db::mysql::client::Reader;
 
-/// Of a larger transaction events are given before its end is known.
+/// Maximum bytes buffered per transaction. The events of a larger one are yielded before its outcome is
+/// known.
 const MAX_HELD: usize = 32 << 20;
-/// Of all XA transactions that are not decided, which checkpoints hold.
+/// Maximum total size of prepared XA transactions, which are stored in checkpoints.
 const MAX_PREPARED: usize = 16 << 20;
 
 pub(super) struct Transactions {
@@ -127,7 +129,8 @@ impl Transactions {
     fn take_back(&mut self, kept: usize) -> Result<(), String> {
         if self.is_begun || self.open.as_ref().is_some_and(|open| open.is_released) {
             return Err(format!(
-                "a transaction of more than {} MiB is not committed, and rows of it were told. Start the job anew",
+                "a transaction of more than {} MiB was not committed, but some of its rows were \
+                 already emitted. Restart the job from scratch",
                 MAX_HELD >> 20
             ));
         }
@@ -175,7 +178,7 @@ impl Transactions {
             (open.decides, open.end) = (Some(xid.clone()), Some(end));
             let events = self.at.prepared.iter().find(|(prepared, _)| *prepared == xid);
             if events.is_some_and(|(_, events)| !base64::decode(events.as_bytes(), &mut self.held)) {
-                return Err(format!("the checkpoint has a damaged XA transaction {xid}"));
+                return Err(format!("the checkpoint has a corrupt XA transaction {xid}"));
             }
         } else {
             open.end = open.is_single.then_some(end);
@@ -190,10 +193,7 @@ impl Transactions {
         let (xid, is_released) = (open.xid.take().unwrap_or_default(), open.is_released);
         let before: usize = self.at.prepared.iter().map(|(_, events)| events.len()).sum();
         if is_released || before + self.held.len() > MAX_PREPARED {
-            return Err(format!(
-                "XA transactions that are not decided have more than {} MiB",
-                MAX_PREPARED >> 20
-            ));
+            return Err(format!("the prepared XA transactions exceed {} MiB", MAX_PREPARED >> 20));
         }
         if !self.held.is_empty() {
             let mut events = String::new();
@@ -210,8 +210,10 @@ impl Transactions {
         };
         if self.given < self.held.len() {
             let mut rest = Reader(&self.held[self.given..]);
-            let event =
-                rest.number(4).and_then(|length| rest.take(length as usize)).ok_or("an event is cut off")?;
+            let event = rest
+                .number(4)
+                .and_then(|length| rest.take(length as usize))
+                .ok_or("an event is truncated")?;
             self.given += 4 + event.len();
             return Ok(Some(Step::Event(events::decode(event)?, &self.at.offset.file)));
         }
@@ -312,7 +314,7 @@ pub(super) mod tests {
         assert_eq!(given(&mut log, "{|t|+1|}|{|t|+2|}"), Ok(vec![2]));
         assert!(given(&mut reader(Place::default()), "+1|}").is_err_and(|e| e.contains("middle")));
         let mut begun = Transactions::new(Place::default(), true, pattern());
-        assert!(given(&mut begun, "{|t|+1|{").is_err_and(|e| e.contains("is not committed")));
+        assert!(given(&mut begun, "{|t|+1|{").is_err_and(|e| e.contains("was not committed")));
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! What changes in a table while a chunk of it is read. Does no I/O but through [`Compare`].
+//! Reconciles a snapshot chunk with the changes made while it is read. Does I/O only through [`Compare`].
 //!
-//! A change of a row that was told is told. Of the other rows the newest is kept, and takes the place of what the query has seen: so the chunk is as it
-//! was at the window's end, whenever within the window the query has run.
+//! A change to a row that was already emitted is emitted. For other rows, the latest version is buffered and
+//! replaces the query's result. So the chunk reflects the end of the window, whenever the query ran within
+//! it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,16 +12,16 @@ use streamkeeper_dataflow::OperatorResult;
 use super::reading::Reading;
 use super::texts::{Row, Texts};
 
-/// If more changes than this, the chunk is read again.
+/// If the buffered changes exceed this size, the chunk is read again.
 const MAX_BYTES: usize = 64 << 20;
 
-/// Only the server knows the order of its collations.
+/// Compares keys on the server, because only the server knows the order of its collations.
 pub(super) trait Compare {
     /// For each key, whether it is `last` or comes before it. All are constants, separated by commas.
     fn are_up_to(&mut self, keys: &[String], last: &str) -> OperatorResult<Vec<bool>>;
 }
 
-/// An old or a new row of a change, of which it is not known yet whether it is to be told.
+/// The before or after image of a change, buffered until it is known whether to emit it.
 pub(super) struct Change {
     pub(super) reading: Arc<Reading>,
     pub(super) row: Texts,

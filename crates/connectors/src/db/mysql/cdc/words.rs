@@ -1,6 +1,6 @@
-//! MySQL's statements as words, names, texts and signs.
+//! Tokenizes MySQL statements into keywords, identifiers, strings and punctuation.
 
-/// A part of a statement.
+/// A token of a statement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Token {
     /// A keyword, a number, or a name without quotes.
@@ -67,7 +67,7 @@ fn quoted(text: &str, quote: char, has_escapes: bool) -> (String, &str) {
     (found, chars.as_str())
 }
 
-/// Takes tokens apart from their beginning.
+/// A cursor over tokens.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Words<'a>(pub(super) &'a [Token]);
 

@@ -1,14 +1,15 @@
-//! Where a server is, who asks, and how: what a JDBC URL says, by the names that the Java drivers of MySQL and MariaDB have.
+//! MySQL connection settings, parsed from a JDBC URL with the parameter names of the MySQL and MariaDB JDBC
+//! drivers.
 
 use std::time::Duration;
 
 use crate::db::JdbcUrl;
 use crate::tls::{Mode, Trust};
 
-/// How long to wait for a server that does not answer.
+/// The default connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Tuning of the Java drivers, and what they do in any case here.
+/// Parameters that are silently ignored: JDBC driver tuning, and behavior that is always enabled here.
 const NEEDLESS: &[&str] = &[
     "allowMultiQueries",
     "alwaysSendSetIsolation",
@@ -36,7 +37,7 @@ const NEEDLESS: &[&str] = &[
     "useUnicode",
 ];
 
-/// What changes nothing here, though somebody may count on it.
+/// Parameters that have no effect and cause a warning, because users may rely on them.
 const WITHOUT_EFFECT: &[&str] = &[
     "connectionCollation",
     "connectionTimeZone",
@@ -50,7 +51,7 @@ const WITHOUT_EFFECT: &[&str] = &[
     "useCompression",
 ];
 
-/// A database.
+/// The hosts, credentials and connection settings of a database.
 #[derive(Debug, Clone)]
 pub(crate) struct Address {
     /// Tried in their order.
@@ -113,19 +114,25 @@ impl Address {
                 "trustCertificateKeyStoreType" if value.eq_ignore_ascii_case("PEM") => {}
                 "trustCertificateKeyStoreType" => {
                     return Err(format!(
-                        "with {name}=PEM instead of {value}, which `keytool -exportcert -rfc` makes"
+                        "valid: {name} must be PEM, not {value}; convert the file with `keytool \
+                         -exportcert -rfc`"
                     ));
                 }
                 "allowPublicKeyRetrieval" => address.takes_key = is_true,
                 "zeroDateTimeBehavior" => match value.to_ascii_uppercase().replace('_', "").as_str() {
                     "CONVERTTONULL" => address.zero_is_null = true,
                     "EXCEPTION" => {}
-                    _ => return Err(format!("with {name}=CONVERT_TO_NULL or EXCEPTION instead of {value}")),
+                    _ => {
+                        return Err(format!(
+                            "valid: {name} must be CONVERT_TO_NULL or EXCEPTION, not {value}"
+                        ));
+                    }
                 },
                 "sessionVariables" => address.settings.push(value),
                 "connectTimeout" | "socketTimeout" => {
-                    let millis =
-                        value.parse().map_err(|_| format!("with a number of milliseconds as {name}"))?;
+                    let millis = value
+                        .parse()
+                        .map_err(|_| format!("valid: {name} must be a number of milliseconds"))?;
                     let timeout = Duration::from_millis(millis);
                     match (millis, name.as_str()) {
                         // No limit.
@@ -158,7 +165,8 @@ fn mode_of(name: &str) -> Result<Mode, String> {
         "VERIFY_CA" => Ok(Mode::VerifyCa),
         "VERIFY_IDENTITY" | "VERIFY_FULL" => Ok(Mode::VerifyFull),
         _ => Err(format!(
-            "with sslMode DISABLED, PREFERRED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY instead of '{name}'"
+            "valid: sslMode must be DISABLED, PREFERRED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY, not \
+             '{name}'"
         )),
     }
 }

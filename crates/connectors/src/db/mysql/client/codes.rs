@@ -1,9 +1,10 @@
-//! What an error of MySQL or MariaDB asks for, by the references of both
-//! (<https://dev.mysql.com/doc/mysql-errors/8.4/en/server-error-reference.html>, <https://mariadb.com/kb/en/mariadb-error-code-reference/>).
+//! Classifies MySQL and MariaDB error codes as retryable or fatal, following their references
+//! (<https://dev.mysql.com/doc/mysql-errors/8.4/en/server-error-reference.html>,
+//! <https://mariadb.com/kb/en/mariadb-error-code-reference/>).
 
 use crate::db::Answer;
 
-/// What passes; what is not here is the statement's fault.
+/// The transient error codes. Any other code is blamed on the statement.
 const ANSWERS: &[(Answer, &[u64])] = &[
     // The server or its storage: disk full, out of memory, table full, an error of the storage engine or while writing a file.
     (Answer::TryAgain, &[1021, 1026, 1030, 1037, 1038, 1041, 1114]),

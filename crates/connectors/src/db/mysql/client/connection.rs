@@ -1,6 +1,6 @@
-//! A connection to a server: statements and their rows.
+//! A MySQL connection: executes statements and reads their result rows.
 //!
-//! After a [`Failure`] a connection is of no more use: nobody knows what the server will say next.
+//! A connection must be discarded after a [`Failure`], because its protocol state is unknown.
 
 use std::io;
 
@@ -12,9 +12,9 @@ use super::{Address, login};
 use crate::db::{self, Failure, Role};
 use crate::tls::Mode;
 
-/// What client and server agree on: the protocol since 4.1, logins by plugins, transactions, several statements at once.
+/// The client's capability flags: protocol 4.1, authentication plugins, transactions and multi-statements.
 const CAPABILITIES: u32 = 1 | 4 | 0x200 | 0x2000 | 0x8000 | 0x1_0000 | 0x8_0000;
-/// In the status behind a result: that of the next statement follows.
+/// Status flag: the result of another statement follows.
 const MORE_RESULTS: u64 = 8;
 const WITH_DATABASE: u32 = 8;
 const TLS: u32 = 0x800;
@@ -31,7 +31,7 @@ const BIT: u64 = 16;
 
 pub(crate) struct Connection(Wire);
 
-/// What a server says first.
+/// The server's initial handshake packet.
 struct Greeting {
     capabilities: u32,
     nonce: Vec<u8>,
@@ -97,7 +97,9 @@ impl Connection {
             };
             wire = wire.over(secured).map_err(|failure| (failure, true))?;
         } else if mode > Mode::Prefer {
-            return Err(other(Failure::settings("the server offers no TLS: set sslMode=DISABLED here")));
+            return Err(other(Failure::settings(
+                "the server does not support TLS: set sslMode=DISABLED to connect without it",
+            )));
         }
         let mut connection = Self(wire);
         connection.log_in(address, capabilities, greeting).map_err(other)?;
@@ -139,7 +141,8 @@ impl Connection {
                         None => {
                             let why = if plugin == login::CLEAR { "without TLS" } else { "here" };
                             return Err(Failure::settings(format!(
-                                "the server asks for a login by '{plugin}', which is not supported {why}"
+                                "the server requires the authentication plugin '{plugin}', which is \
+                                 not supported {why}"
                             )));
                         }
                     };
@@ -162,13 +165,16 @@ impl Connection {
         }
         if !takes_key {
             return Err(Failure::settings(
-                "the server wants to see the password, and there is no TLS: set sslMode=REQUIRED, or allowPublicKeyRetrieval=true \
-                 to encrypt it with a key that the server sends",
+                "the server requires the full password, but the connection has no TLS: set \
+                 sslMode=REQUIRED, or allowPublicKeyRetrieval=true to encrypt the password with the \
+                 server's public key",
             ));
         }
         self.0.send(&[&[2]])?;
         let mut seed = [0; 20];
-        SystemRandom::new().fill(&mut seed).map_err(|_| Failure::settings("there is no random number"))?;
+        SystemRandom::new()
+            .fill(&mut seed)
+            .map_err(|_| Failure::settings("the system's random number generator failed"))?;
         let key = self.0.receive()?.strip_prefix(&[1]).ok_or_else(unexpected)?;
         let text = login::encrypted(password, nonce, key, seed).ok_or_else(unexpected)?;
         self.0.send(&[&text])
@@ -213,7 +219,11 @@ impl Connection {
         self.0.command(QUERY, statement)?;
         let columns = match self.0.receive()? {
             [0, ..] => return Ok(()),
-            [0xfb, ..] => return Err(Failure::settings("the statement asks for a file of this machine")),
+            [0xfb, ..] => {
+                return Err(Failure::settings(
+                    "the server requested a local file (LOAD DATA LOCAL), which is not supported",
+                ));
+            }
             message => Reader(message).length().ok_or_else(unexpected)?,
         };
         let mut bits = Vec::new();

@@ -1,4 +1,4 @@
-//! Proofs of a password, by the names of the server's plugins.
+//! Computes the password responses for MySQL's authentication plugins.
 
 use num_bigint::BigUint;
 use ring::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY as SHA1, SHA256, digest};
@@ -8,7 +8,7 @@ use streamkeeper_net::certificates::der::{Der, tag};
 
 pub(super) const NATIVE: &str = "mysql_native_password";
 pub(super) const CACHED: &str = "caching_sha2_password";
-/// Only for connections on which nobody listens.
+/// The cleartext plugin, used only on secure connections.
 pub(super) const CLEAR: &str = "mysql_clear_password";
 
 /// The answer to the server's `nonce`; `None`: the plugin is not known.

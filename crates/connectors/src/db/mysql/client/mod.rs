@@ -1,10 +1,10 @@
-//! A client of MySQL and MariaDB, for tables (`jdbc`) and for their log (`mysql-cdc`).
+//! A MySQL and MariaDB client, used by the `jdbc` and `mysql-cdc` connectors.
 //!
-//! - `address`: where a server is, who asks, and how; from a JDBC URL
-//! - `codes`: what an error asks for
-//! - `packet`: messages of the protocol, and what is in them
-//! - `login`: proofs of a password
-//! - `connection`: statements and their rows, and the events of the log
+//! - `address`: connection settings from a JDBC URL
+//! - `codes`: which errors can be retried
+//! - `packet`: packet framing and decoding
+//! - `login`: authentication plugins
+//! - `connection`: statements, result rows and binlog events
 
 mod address;
 mod codes;

@@ -1,4 +1,4 @@
-//! Messages of MySQL's protocol: numbered packets, and the numbers and texts in them.
+//! MySQL's wire protocol: sequence-numbered packets, and the encoding of integers and strings in them.
 
 use std::io::{BufReader, Read, Write};
 
@@ -7,13 +7,13 @@ use streamkeeper_net::stream::Stream;
 use super::codes::answer;
 use crate::db::Failure;
 
-/// A longer message goes on in the next packet.
+/// Maximum payload of a packet. A longer message continues in the next packet.
 const LONGEST: usize = 0xff_ffff;
-/// Of one message, which is a row at most.
+/// Maximum size of a message, which holds at most one row.
 const MAX_MESSAGE: usize = 256 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// A connection, as messages.
+/// Sends and receives whole messages over a connection.
 pub(super) struct Wire {
     stream: BufReader<Stream>,
     /// Of the next packet, whoever sends it.
@@ -58,7 +58,7 @@ impl Wire {
             self.number = number.wrapping_add(1);
             let (begin, length) = (self.message.len(), u32::from_le_bytes([a, b, c, 0]) as usize);
             if begin + length > MAX_MESSAGE {
-                return Err(Failure::settings(format!("a row has more than {} MiB", MAX_MESSAGE >> 20)));
+                return Err(Failure::settings(format!("a row is larger than {} MiB", MAX_MESSAGE >> 20)));
             }
             self.message.resize(begin + length, 0);
             self.stream.read_exact(&mut self.message[begin..])?;
@@ -98,7 +98,7 @@ impl Wire {
 }
 
 pub(super) fn unexpected() -> Failure {
-    Failure::settings("the server answers something else than MySQL's protocol has: is it another port?")
+    Failure::settings("the server's response does not follow MySQL's protocol: check the port")
 }
 
 /// What an error says.
@@ -111,7 +111,7 @@ fn said(error: &[u8]) -> Failure {
     Failure::answered(code.map(text), text(message), answer(number))
 }
 
-/// Takes a message apart.
+/// A cursor that decodes the fields of a message.
 #[derive(Clone, Copy)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 

@@ -1,6 +1,7 @@
-//! From the log's messages to rows. Does no I/O.
+//! Converts logical replication messages into rows. Does no I/O.
 //!
-//! Invariant: the rows collected are exactly the changes between the progress that was taken last and the progress now.
+//! Invariant: the buffered rows are exactly the changes between the last progress taken and the current
+//! progress.
 
 use arrow::array::RecordBatch;
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
@@ -11,7 +12,7 @@ use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
 use super::progress::{Progress, Table};
 use crate::db::cdc::Rows;
 
-/// Milliseconds from 1970 to 2000, from which PostgreSQL counts.
+/// PostgreSQL's epoch (2000-01-01) in Unix milliseconds.
 const EPOCH_MS: i64 = 946_684_800_000;
 
 pub(super) struct Changes {
@@ -24,7 +25,8 @@ pub(super) struct Changes {
     pub(super) has_stranger: bool,
 }
 
-/// Gives the values that are wanted of the row with this key (that of the [`Interest`]), as the table has it now; `None`: it has none.
+/// Fetches the current projected values of the row with the given key (the key of the [`Interest`]); `None`
+/// if the row does not exist.
 pub(super) type Fetch<'a> = dyn FnMut(&Table, &[&[u8]]) -> OperatorResult<Option<Vec<Option<String>>>> + 'a;
 
 struct Transaction {
@@ -45,7 +47,7 @@ impl Changes {
 
     /// Takes a message of the log.
     pub(super) fn take(&mut self, message: &[u8], fetch: &mut Fetch<'_>) -> OperatorResult<()> {
-        let malformed = |reason| OperatorError::fatal(format!("PostgreSQL's log: {reason}"));
+        let malformed = |reason| OperatorError::fatal(format!("cannot decode PostgreSQL's WAL: {reason}"));
         match pgoutput::decode(message).map_err(malformed)? {
             Message::Begin { commit, time, .. } => {
                 let told = self.progress.within.filter(|(within, _)| *within == commit);
@@ -68,7 +70,8 @@ impl Changes {
                 for known in relations.iter().filter_map(|relation| self.relations.get(relation)?.as_ref()) {
                     let Table { schema, name, .. } = &self.progress.tables[known.table];
                     notice::warn(format_args!(
-                        "table {schema}.{name} was truncated: as in Flink, its rows are not taken back. DELETE takes them back"
+                        "table {schema}.{name} was truncated: as in Flink, its rows are not \
+                         retracted. Use DELETE to retract them"
                     ));
                 }
             }
@@ -85,7 +88,7 @@ impl Changes {
         fetch: &mut Fetch<'_>,
     ) -> OperatorResult<()> {
         let Some(transaction) = &mut self.transaction else {
-            return Err(OperatorError::fatal("PostgreSQL's log has a change outside of a transaction"));
+            return Err(OperatorError::fatal("PostgreSQL's WAL has a change outside of a transaction"));
         };
         transaction.changes += 1;
         if transaction.changes <= transaction.told {

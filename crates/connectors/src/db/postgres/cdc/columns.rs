@@ -1,4 +1,5 @@
-//! Which of a table's columns its log has. Otherwise the first change would tell, when the table was read already.
+//! Checks up front that the publication includes the required columns. Otherwise the problem would surface
+//! only at the first change, after the snapshot.
 
 use streamkeeper_dataflow::OperatorResult;
 
@@ -8,12 +9,12 @@ use super::progress::Table;
 use super::setup::one;
 use crate::db::postgres::client::{Connection, literal};
 
-/// The first version whose log can have generated columns.
+/// The first PostgreSQL version that can publish generated columns.
 pub(super) const WITH_GENERATED: u32 = 18;
-/// The first version in which a publication can have some columns only.
+/// The first PostgreSQL version that supports column lists in publications.
 const WITH_COLUMN_LISTS: u32 = 15;
 
-/// A column that is wanted.
+/// A column that the query reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Column {
     schema: String,
@@ -41,7 +42,7 @@ impl Settings {
              WHERE a.attrelid IN ({}) AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
             oids.join(", ")
         );
-        let rows = connection.query(&query).map_err(self.failed("cannot look for the columns"))?;
+        let rows = connection.query(&query).map_err(self.failed("cannot list the columns"))?;
         let mut columns = Vec::new();
         for (table, oid) in tables.iter().zip(oids) {
             let of_table = || rows.iter().filter(|row| row.first().and_then(Option::as_ref) == Some(&oid));
@@ -50,7 +51,7 @@ impl Settings {
                 let Some(row) = of_table().find(|row| name(row) == wanted.name) else {
                     let there: Vec<String> = of_table().map(|row| format!("`{}`", name(row))).collect();
                     return Err(self.fatal(format!(
-                        "table {}.{} has no column `{}`; it has {}",
+                        "table {}.{} has no column `{}`; its columns are {}",
                         table.schema,
                         table.name,
                         wanted.name,
@@ -76,7 +77,7 @@ impl Settings {
         columns: &[Column],
     ) -> OperatorResult<()> {
         let publication = literal(&self.publication);
-        let failed = self.failed("cannot look for the publication");
+        let failed = self.failed("cannot query the publication");
         let has_generated = server.version >= WITH_GENERATED && {
             let query = format!("SELECT pubgencols = 's' FROM pg_publication WHERE pubname = {publication}");
             one(&connection.query(&query).map_err(&failed)?) == Some("t")
@@ -99,7 +100,8 @@ impl Settings {
         match columns.iter().find(|column| column.generated.is_none() && !is_there(column)) {
             None => Ok(()),
             Some(Column { schema, table, name, .. }) => Err(self.fatal(format!(
-                "publication '{}' has only some columns of table {schema}.{table}, and not `{name}`: leave it out, or publish the whole table",
+                "the column list of publication '{}' for table {schema}.{table} does not include \
+                 `{name}`: omit the column, or publish the whole table",
                 self.publication
             ))),
         }
@@ -117,8 +119,8 @@ fn without(column: &Column, version: u32, publication: &str) -> String {
         false => String::new(),
     };
     format!(
-        "column `{name}` of table {schema}.{table} is generated, and the log does not have it. Leave it out and compute it here, as in `{name} AS \
-         {expression}`{publish}"
+        "column `{name}` of table {schema}.{table} is generated, and is not replicated. Declare it \
+         as a computed column instead, as in `{name} AS {expression}`{publish}"
     )
 }
 

@@ -1,4 +1,4 @@
-//! Reads PostgreSQL's tables, and follows their log.
+//! Takes a snapshot of PostgreSQL tables, and then streams their changes from the WAL.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use super::{Settings, Start, snapshot};
 use crate::db::cdc::{self, Log};
 use crate::db::postgres::client::Connection;
 
-/// How often to look whether the tables are still there.
+/// How often to check that the captured tables still exist.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) type Outlet = cdc::Outlet<Progress>;
@@ -114,7 +114,7 @@ impl Settings {
         }
         let connection =
             asked.insert(Connection::open(&self.address).map_err(self.failed("cannot connect"))?);
-        let rows = connection.query(&query).map_err(self.failed("cannot read a row again"))?;
+        let rows = connection.query(&query).map_err(self.failed("cannot re-read a row"))?;
         Ok(rows.into_iter().next())
     }
 

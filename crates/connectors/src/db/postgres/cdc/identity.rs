@@ -1,5 +1,5 @@
-//! Whether what a checkpoint knows is still the same: the server, its history, and the tables. A place in the log means nothing elsewhere, and a table
-//! that was made anew has other rows, though its name is the same.
+//! Verifies that the server, its timeline and the tables are still those recorded in the checkpoint. An LSN
+//! is meaningless on another server, and a recreated table has different rows under the same name.
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::{OperatorError, OperatorResult, notice};
@@ -9,17 +9,17 @@ use super::pgoutput::{Lsn, lsn_of, shown};
 use super::progress::{Progress, Table};
 use crate::db::postgres::client::{Connection, literal};
 
-/// The first version with all that is asked of a server here.
+/// The oldest supported PostgreSQL version.
 const OLDEST: u32 = 13;
 
-/// A server that was asked who it is.
+/// A server's version and identity.
 pub(super) struct Server {
     /// 15 of `15.4`.
     pub(super) version: u32,
     pub(super) origin: Option<Origin>,
 }
 
-/// Whose log it is.
+/// The system identifier and timeline that a WAL position belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Origin {
     /// PostgreSQL's number for a database cluster and its standbys.
@@ -31,25 +31,26 @@ pub(super) struct Origin {
 impl Settings {
     /// Asks a server who it is, and refuses one that is too old, or cannot be followed just now.
     pub(super) fn server(&self, connection: &mut Connection) -> OperatorResult<Server> {
-        let failed = self.failed("cannot ask for the version");
+        let failed = self.failed("cannot query the server version");
         let query = "SELECT current_setting('server_version_num'), current_setting('server_version'), pg_is_in_recovery()";
         let rows = connection.query(query).map_err(&failed)?;
         let text = |at: usize| rows.first().and_then(|row| row.get(at)?.as_deref()).unwrap_or_default();
         let version = text(0).parse::<u32>().unwrap_or_default() / 10_000;
         if version < OLDEST {
             return Err(self.fatal(format!(
-                "the server is PostgreSQL {}, and 'postgres-cdc' needs {OLDEST} or a later one",
+                "the server is PostgreSQL {}, but 'postgres-cdc' requires {OLDEST} or later",
                 text(1)
             )));
         }
         if text(2) == "t" {
             return Err(OperatorError::recoverable(format!(
-                "{}: the server is a standby, and only a primary is followed: name that in 'hostname', or wait until this one is promoted",
+                "{}: the server is a standby, but CDC requires a primary: set 'hostname' to the \
+                 primary, or wait until this server is promoted",
                 self.place()
             )));
         }
         let query = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_system()";
-        let failed = self.failed("cannot ask whose log it is");
+        let failed = self.failed("cannot query the system identifier");
         let rows = match connection.query(query) {
             // Some servers let only administrators know. Then nobody notices another server.
             Err(failure) if failure.is("42501") => {
@@ -66,22 +67,22 @@ impl Settings {
 
     /// Refuses to read on a log that is another one than what was read so far.
     pub(super) fn recognise(&self, server: &Server, progress: &mut Progress) -> OperatorResult<()> {
-        let anew = "Start the job anew, without its checkpoint or savepoint";
+        let anew = "Restart the job from scratch, without its checkpoint or savepoint";
         if let (Some(known), Some(found)) = (&progress.origin, &server.origin) {
             if known.system != found.system {
                 return Err(self.fatal(format!(
-                    "this is another database cluster than the one that was read so far (its system identifier is {}, and was {}), so that nobody \
-                     knows what has changed since. {anew}",
+                    "this is not the database cluster that was read so far (its system identifier is \
+                     {}, and was {}), so the changes since then are unknown. {anew}",
                     found.system, known.system
                 )));
             }
             if known.timeline != found.timeline {
                 let parted = self.parted(known.timeline, found.timeline)?;
                 if parted.is_none_or(|parted| parted < progress.next) {
-                    let parted = parted.map_or_else(|| "an unknown place".to_owned(), shown);
+                    let parted = parted.map_or_else(|| "an unknown LSN".to_owned(), shown);
                     return Err(self.fatal(format!(
-                        "a standby was promoted that had the log only up to {parted}, and it was read up to {}: what was read beyond has never \
-                         happened here. {anew}",
+                        "a standby was promoted that had the WAL only up to {parted}, but the job \
+                         has read up to {}: the later changes do not exist on this server. {anew}",
                         shown(progress.next)
                     )));
                 }
@@ -96,7 +97,7 @@ impl Settings {
         let mut connection =
             Connection::open_replication(&self.address).map_err(self.failed("cannot connect"))?;
         let history = connection.query(&format!("TIMELINE_HISTORY {now}"));
-        let history = history.map_err(self.failed("cannot ask for the server's history"))?;
+        let history = history.map_err(self.failed("cannot query the timeline history"))?;
         Ok(history.first().and_then(|row| end_of(before, row.get(1)?.as_deref()?)))
     }
 
@@ -113,7 +114,7 @@ impl Settings {
              WHERE (n.nspname, c.relname) IN ({})",
             names.collect::<Vec<_>>().join(", ")
         );
-        let rows = connection.query(&query).map_err(self.failed("cannot look for the tables"))?;
+        let rows = connection.query(&query).map_err(self.failed("cannot list the tables"))?;
         let number = |table: &Table| {
             let is_it = |row: &&Vec<Option<String>>| {
                 row.first().and_then(Option::as_ref) == Some(&table.schema)
@@ -128,8 +129,9 @@ impl Settings {
                 Some(found) if table.oid == found => {}
                 Some(_) => {
                     return Err(self.fatal(format!(
-                        "table {schema}.{name} was dropped and made anew: the rows read so far are those of the old one. Start the job anew, \
-                         without its checkpoint or savepoint"
+                        "table {schema}.{name} was dropped and recreated: the rows read so far \
+                         belong to the old table. Restart the job from scratch, without its \
+                         checkpoint or savepoint"
                     )));
                 }
                 None if !table.is_read => {
@@ -138,7 +140,8 @@ impl Settings {
                 None if table.is_gone => {}
                 None => {
                     notice::warn(format_args!(
-                        "{}: table {schema}.{name} is not there any more: its rows stay as they were, and nothing more comes of it",
+                        "{}: table {schema}.{name} no longer exists: its rows are not retracted, and \
+                         it produces no more changes",
                         self.place()
                     ));
                     table.is_gone = true;
@@ -147,10 +150,10 @@ impl Settings {
         }
         let left: Vec<Table> = tables.iter().filter(|table| !table.is_gone).cloned().collect();
         if left.is_empty() {
-            return Err(self.fatal("the tables that are read were dropped"));
+            return Err(self.fatal("all captured tables were dropped"));
         }
         if let Some(table) = self.unpublished(connection, &left)?.0.first() {
-            let why = format!("publication '{}' does not have table {table} any more", self.publication);
+            let why = format!("publication '{}' no longer includes table {table}", self.publication);
             let slot = self.slot(connection)?;
             return Err(self.fatal(self.gone(&why, slot.as_ref())));
         }

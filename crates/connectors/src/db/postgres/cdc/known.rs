@@ -1,4 +1,4 @@
-//! Tables as the log describes them, and which of their values are wanted.
+//! Maps the relations described in the replication stream to the captured tables and columns.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use super::pgoutput::{Cell, Relation, Tuple};
 use super::progress::Table;
 use crate::db::cdc::Wanted;
 
-/// Which changes are told.
+/// The changelog mode: which kinds of changes are emitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     /// With the old rows.
@@ -19,7 +19,7 @@ pub(super) enum Mode {
     Upsert,
 }
 
-/// What is wanted of the log.
+/// The changelog mode, columns and key to capture from the WAL.
 #[derive(Clone)]
 pub(super) struct Interest {
     pub(super) mode: Mode,
@@ -30,7 +30,7 @@ pub(super) struct Interest {
     pub(super) lacks_rows: bool,
 }
 
-/// A table that is read.
+/// A captured table, with the positions of its columns in replication messages.
 pub(super) struct Known {
     /// Among those of the progress.
     pub(super) table: usize,
@@ -42,7 +42,7 @@ pub(super) struct Known {
     pub(super) identity: Vec<usize>,
 }
 
-/// The tables that the log has described, by their numbers; `None`: nobody wants it.
+/// The relations described so far, by OID; `None` if a relation is not captured.
 pub(super) type Relations = HashMap<u32, Option<Known>>;
 
 impl Interest {
@@ -71,7 +71,9 @@ impl Interest {
         }
         let find = |name: &String| {
             let at = relation.columns.iter().position(|(column, _)| column == name);
-            at.ok_or_else(|| OperatorError::fatal(format!("{place} has no column `{name}` in the log")))
+            at.ok_or_else(|| {
+                OperatorError::fatal(format!("{place} has no column `{name}` in the replication stream"))
+            })
         };
         let mut columns = vec![None; relation.columns.len()];
         for (at, column) in self.wanted.columns.iter().enumerate() {
@@ -83,8 +85,9 @@ impl Interest {
         if let Some(at) = told_by.find(|at| self.mode == Mode::Upsert && !relation.columns[**at].1) {
             let name = &relation.columns[*at].0;
             return Err(OperatorError::fatal(format!(
-                "{place}: the log does not tell by column `{name}` which row is gone. Declare the PRIMARY KEY that the table has there, \
-                 or run ALTER TABLE … REPLICA IDENTITY FULL"
+                "{place}: column `{name}` is not part of the replica identity, so it cannot identify \
+                 deleted rows. Declare the table's PRIMARY KEY from the database, or run ALTER TABLE \
+                 … REPLICA IDENTITY FULL"
             )));
         }
         Ok(Known { table: number, columns, key, identity })
@@ -94,8 +97,9 @@ impl Interest {
 /// What to do about a table whose old rows are not in the log.
 pub(super) fn no_old_rows(place: &str) -> String {
     format!(
-        "{place}: the log has no old rows, which 'changelog-mode' = 'all' tells. Run ALTER TABLE … REPLICA IDENTITY FULL (and drop a \
-         slot that is older), or set 'changelog-mode' = 'upsert' and declare the PRIMARY KEY"
+        "{place}: the WAL has no old row values, which 'changelog-mode' = 'all' requires. Run ALTER \
+         TABLE … REPLICA IDENTITY FULL (and drop any older slot), or set 'changelog-mode' = 'upsert' \
+         and declare the PRIMARY KEY"
     )
 }
 

@@ -1,14 +1,17 @@
-//! `postgres-cdc`: tables of PostgreSQL and all that changes in them, by the options of Flink CDC.
+//! The `postgres-cdc` connector: a snapshot of PostgreSQL tables, followed by their changes. It takes the
+//! options of Flink CDC.
 //!
-//! - `setup`: what has to be there, and what to do about what is missing: the tables and their `columns`, the publication, the `slot`; `identity`: whether
-//!   it is still the same
-//! - `follow`: reads the tables, and then their log; `progress`: how far it has come
-//! - `snapshot`: reads tables as they were where the log begins; `rewind`: what has changed in them since, of what is
-//!   `shown`
-//! - `stream`: the log as it comes; `pgoutput`: its messages; `known`: the tables in them; `changes`: from them to rows; `rows`: from rows to batches
-//! - `unread`: slots that nobody reads
+//! - `setup`: checks or creates the prerequisites: the tables and their `columns`, the publication, the
+//!   `slot`; `identity`: detects a different server or table
+//! - `follow`: reads the snapshot, and then the WAL; `progress`: the checkpointed position
+//! - `snapshot`: reads tables as of the start LSN; `rewind`: undoes later changes of the transactions that
+//!   are visible according to `shown`
+//! - `stream`: the replication stream; `pgoutput`: its messages; `known`: their relations; `changes`:
+//!   converts them to rows; `rows`: converts rows to batches
+//! - `unread`: orphaned replication slots
 //!
-//! [`cdc`](crate::db::cdc) hands the batches over, and says what is in complete checkpoints, for the server to be told.
+//! [`cdc`](crate::db::cdc) emits the batches, and reports the position of completed checkpoints so that it
+//! can be confirmed to the server.
 
 mod changes;
 mod columns;
@@ -52,7 +55,7 @@ pub(crate) const CONNECTOR: Connector = Connector {
 
 const METADATA: &str = "'table_name', 'schema_name', 'database_name', 'op_ts' and 'row_kind'";
 
-/// Where to begin when there is no checkpoint.
+/// The startup mode, used when there is no checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Start {
     /// With the tables, and then their log.
@@ -65,7 +68,7 @@ enum Start {
     Committed,
 }
 
-/// Who makes the publication.
+/// Whether and how the publication is created automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Publication {
     /// The job, for its tables.
@@ -76,7 +79,7 @@ enum Publication {
     Given,
 }
 
-/// What a table's options say.
+/// The parsed options of a `postgres-cdc` table.
 struct Settings {
     address: Address,
     /// Names, or patterns of them.
@@ -112,7 +115,11 @@ fn table_source(
 ) -> Result<ScanTable, ConnectorError> {
     let address = address(&table.name, options)?;
     if let Some(plugin) = options.get("decoding.plugin.name").filter(|plugin| *plugin != "pgoutput") {
-        return Err(options.invalid("decoding.plugin.name", plugin, "pgoutput, which every server has"));
+        return Err(options.invalid(
+            "decoding.plugin.name",
+            plugin,
+            "pgoutput, which is built into every server",
+        ));
     }
     let start = match options.get("scan.startup.mode").map(str::to_ascii_lowercase).as_deref() {
         None | Some("initial") => Start::Initial,
@@ -137,12 +144,12 @@ fn table_source(
     };
     for name in ["scan.include-partitioned-tables.enabled", "scan.newly-added-table.enabled"] {
         if options.bool(name, false)? {
-            options.refuse(name, "name the tables, or a pattern of them, in 'table-name'")?;
+            options.refuse(name, "list the tables, or a pattern that matches them, in 'table-name'")?;
         }
     }
     if let Some(column) = table.columns.iter().find(|column| !is_supported(&column.data_type.kind)) {
         return Err(ConnectorError::invalid(format!(
-            "table `{}`: connector 'postgres-cdc' has no form for column `{}` of type {}",
+            "table `{}`: connector 'postgres-cdc' does not support column `{}` of type {}",
             table.name, column.name, column.data_type
         )));
     }
@@ -175,7 +182,7 @@ fn table_source(
         return Err(options.invalid(
             "slot.name",
             &settings.slot,
-            "of lower-case letters, digits and underscores",
+            "a name of lower-case letters, digits and underscores",
         ));
     }
     options.finish()?;
@@ -195,10 +202,7 @@ fn address(table: &str, options: &Options<'_>) -> Result<Address, ConnectorError
     let ssl = ssl.map(|name| (name, debezium.get(&format!("database.{name}"))));
     address.tls =
         Tls::new(ssl.into_iter().filter_map(|(name, value)| Some((name, value?)))).map_err(|expected| {
-            ConnectorError::invalid(format!(
-                "table `{}`: 'debezium.database.ssl…' is to be {expected}",
-                table
-            ))
+            ConnectorError::invalid(format!("table `{}`: 'debezium.database.ssl…' is not {expected}", table))
         })?;
     Ok(address)
 }

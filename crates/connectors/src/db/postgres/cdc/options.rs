@@ -1,4 +1,4 @@
-//! What may be given for a table of `postgres-cdc`.
+//! Declares the table options of `postgres-cdc`.
 
 use streamkeeper_formats::declared::{Declared, choice, flag, needless, secret, text};
 use streamkeeper_formats::infinity::INFINITY;
@@ -11,47 +11,53 @@ pub(super) const OPTIONS: &[Declared] = &[
     text("username", "required", ""),
     secret("password", "required", ""),
     text("database-name", "required", ""),
-    text("schema-name", "required", "a name, or a pattern of names"),
-    text("table-name", "required", "the same: several tables may have the same columns"),
+    text("schema-name", "required", "a name or a pattern"),
+    text("table-name", "required", "a name or a pattern; several tables with the same columns can match"),
     text(
         "slot.name",
         "required",
-        "where the server notes how far the log was read. It is made if it is not there. Each table of a script needs its own",
+        "the replication slot, which is created if it does not exist. Each table of a script needs \
+         its own",
     ),
     choice(
         "changelog-mode",
         &["all", "upsert"],
-        "only the newest row of each PRIMARY KEY is read, for tables without REPLICA IDENTITY FULL. The job keeps the rows to know the old ones",
+        "`upsert` reads only the new row of each PRIMARY KEY, for tables without REPLICA IDENTITY \
+         FULL. The job keeps the rows in state to derive the old values",
     ),
     choice(
         "scan.startup.mode",
         &["initial", "latest-offset", "committed-offset", "snapshot"],
-        "only what changes from now on, from where the slot was confirmed, or only the table as it is",
+        "the other modes read only new changes, changes from the slot's confirmed LSN, or only the \
+         snapshot",
     ),
     text(
         "scan.lsn-commit.checkpoints-num-delay",
         "3",
-        "so many checkpoints before the last can still be restored; the server keeps the log for them",
+        "number of checkpoints before the latest that remain restorable; the server retains the WAL \
+         for them",
     ),
     APPEND_ONLY,
     INFINITY,
     text("connect.timeout", "30 s", ""),
-    text("connect.max-retries", "3", "after a lost connection"),
-    text("decoding.plugin.name", "`pgoutput`", "there is no other"),
+    text("connect.max-retries", "3", "retries after a lost connection"),
+    text("decoding.plugin.name", "`pgoutput`", "the only supported plugin"),
     text(
         "debezium.publication.name",
         "`dbz_publication`",
-        "which tables are in the log for us. It is made, or the table added to it",
+        "the publication of the captured tables. It is created, or the table is added to it",
     ),
     choice(
         "debezium.publication.autocreate.mode",
         &["filtered", "all_tables", "disabled"],
-        "has all tables, for which the user has to be a superuser, or is made by somebody else",
+        "`all_tables` publishes all tables, and requires a superuser; `disabled` requires an \
+         existing publication",
     ),
     flag(
         "debezium.slot.failover",
         "`false`",
-        "standbys get a copy of the slot when it is made, so that the job goes on after a failover: from PostgreSQL 17 on",
+        "creates a failover slot, which is synchronized to standbys so that the job survives a \
+         failover; PostgreSQL 17 or later",
     ),
     text("debezium.database.sslmode", "`prefer`", "[as above](#tls), like the next four"),
     text("debezium.database.sslrootcert", "none", ""),
@@ -61,9 +67,9 @@ pub(super) const OPTIONS: &[Declared] = &[
     flag(
         "scan.include-partitioned-tables.enabled",
         "`false`",
-        "`true` is refused: name the partitions, by a pattern",
+        "`true` is not supported: match the partitions with a pattern",
     ),
-    flag("scan.newly-added-table.enabled", "`false`", "`true` is refused"),
+    flag("scan.newly-added-table.enabled", "`false`", "`true` is not supported"),
     needless("chunk-key.even-distribution.factor.lower-bound"),
     needless("chunk-key.even-distribution.factor.upper-bound"),
     needless("chunk-meta.group.size"),

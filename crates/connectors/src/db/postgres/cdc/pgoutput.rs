@@ -1,7 +1,7 @@
-//! What PostgreSQL's plug-in `pgoutput` says of its log, in the first version of its protocol: whole transactions, in the order of their
-//! commits.
+//! Decodes the messages of PostgreSQL's `pgoutput` logical decoding plugin, protocol version 1: complete
+//! transactions, in commit order.
 
-/// A place in the log.
+/// A log sequence number: a position in the WAL.
 pub(super) type Lsn = u64;
 
 /// `16/B374D848`.
@@ -15,7 +15,7 @@ pub(super) fn lsn_of(text: &str) -> Option<Lsn> {
     Some(Lsn::from(u32::from_str_radix(high, 16).ok()?) << 32 | Lsn::from(u32::from_str_radix(low, 16).ok()?))
 }
 
-/// One message.
+/// A `pgoutput` message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Message<'a> {
     Begin {
@@ -63,7 +63,7 @@ pub(super) struct Relation {
     pub(super) columns: Vec<(String, bool)>,
 }
 
-/// A row's values, in the order of its table's columns. What is not known of an old row is NULL.
+/// A row's values, in table column order. Unknown values of an old row are NULL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tuple<'a> {
     bytes: &'a [u8],
@@ -103,12 +103,12 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Message<'_>, String> {
         b'T' => reader.truncate(),
         // The origin of a transaction, a type, a message of a program.
         b'O' | b'Y' | b'M' => Some(Message::Other),
-        _ => return Err(format!("a message of the unknown kind {kind}")),
+        _ => return Err(format!("unknown message type {kind}")),
     };
     message.ok_or_else(|| format!("a message of kind '{}' is malformed", char::from(kind)))
 }
 
-/// What is left of a message.
+/// A cursor over the rest of a message.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -305,7 +305,7 @@ pub(super) mod tests {
                 assert!(decode(&message[..length]).is_err(), "{length} bytes of {message:?}");
             }
         }
-        assert!(decode(b"?").is_err_and(|e| e.contains("unknown kind")));
+        assert!(decode(b"?").is_err_and(|e| e.contains("unknown message type")));
         assert!(decode(b"").is_err());
     }
 }

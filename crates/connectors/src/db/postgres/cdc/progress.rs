@@ -1,7 +1,8 @@
-//! How far tables and their log were read: what a checkpoint holds.
+//! The checkpointed state of the PostgreSQL CDC source: snapshot progress and WAL position.
 //!
-//! The job's rows are those that the tables had where the log begins, and then all changes of the log. That is the same after every crash,
-//! so that what others have seen of rows that are told again stays right.
+//! The source emits the tables' rows as of the start LSN, followed by all changes in the WAL. This sequence
+//! is the same after every crash, so replayed rows are consistent with what downstream systems have already
+//! seen.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +16,7 @@ pub(super) struct KeyColumn {
     pub(super) order: Order,
 }
 
-/// In which order the database gives the values of a column.
+/// The order in which the database returns a key column's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Order {
     /// That of whole numbers.
@@ -26,10 +27,10 @@ pub(super) enum Order {
     Text,
 }
 
-/// The texts of a row's key.
+/// A row's key values, as text.
 pub(super) type Key = Vec<String>;
 
-/// A table, and how far it was read.
+/// A captured table and its snapshot progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Table {
     pub(super) schema: String,
@@ -72,7 +73,7 @@ impl Table {
     }
 }
 
-/// How far all was read.
+/// The progress of all table snapshots and of the WAL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Progress {
     /// Empty: nothing has begun.
@@ -94,7 +95,7 @@ impl Progress {
     }
 }
 
-/// Which transactions the database shows at some moment: PostgreSQL's `pg_current_snapshot()`.
+/// A transaction snapshot, as returned by `pg_current_snapshot()`: the transactions visible at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Moment {
     /// All below are over.

@@ -1,7 +1,9 @@
-//! Tables as they were where the log begins, though the database shows them only as they are now. Does no I/O.
+//! Reconstructs tables as of the start LSN from their current contents, by undoing later changes. Does no
+//! I/O.
 //!
-//! Of each row that has changed since, the log's first change says what it was. Where the log tells an old row only by its key, the new row
-//! takes its place: it is told again, and by its key nobody sees the difference.
+//! For each row changed since then, its first change in the WAL gives the old value. If the WAL has only the
+//! old row's key, the new row is used instead. It is then emitted twice, which has no effect on an upsert by
+//! key.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,13 +14,13 @@ use super::pgoutput::{self, Cell, Lsn, Message, Tuple};
 use super::progress::Table;
 use super::shown::Shown;
 
-/// Of changed rows that are held.
+/// Maximum size of the buffered changed rows.
 const MAX_BYTES: usize = 1 << 30;
 
-/// The texts of a row, in the order of the columns wanted; `None` is NULL.
+/// A row's projected values, as text; `None` is NULL.
 pub(super) type Texts = Vec<Option<Box<[u8]>>>;
 
-/// What a row was.
+/// The state of a row at the start LSN.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Was {
     /// There was none.
@@ -30,7 +32,7 @@ pub(super) enum Was {
     Gone(Texts),
 }
 
-/// What was different in a table.
+/// The differences between a table at the start LSN and its current contents.
 #[derive(Default)]
 pub(super) struct Before {
     /// By what [`Table::sorted`] makes of the key.
@@ -79,7 +81,7 @@ impl<'a> Rewind<'a> {
 
     /// Takes a message of the log.
     pub(super) fn take(&mut self, message: &[u8]) -> OperatorResult<()> {
-        let malformed = |reason| OperatorError::fatal(format!("PostgreSQL's log: {reason}"));
+        let malformed = |reason| OperatorError::fatal(format!("cannot decode PostgreSQL's WAL: {reason}"));
         match pgoutput::decode(message).map_err(malformed)? {
             Message::Begin { commit, transaction, .. } => {
                 self.place = self.place.max(commit);
@@ -96,8 +98,8 @@ impl<'a> Rewind<'a> {
         }
         if self.num_bytes > MAX_BYTES {
             return Err(OperatorError::fatal(format!(
-                "more than {} GiB of rows have changed since the tables were begun to be read. Start the job anew, without its checkpoint, \
-                 and drop its slot before",
+                "more than {} GiB of rows have changed since the snapshot started. Drop the slot, \
+                 and restart the job from scratch, without its checkpoint",
                 MAX_BYTES >> 30
             )));
         }

@@ -1,4 +1,4 @@
-//! From the texts in which PostgreSQL writes values to the columns of batches.
+//! Parses PostgreSQL's text representation of values into Arrow columns.
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_formats::codec::shorten;
@@ -24,14 +24,16 @@ impl Rows {
             Cell::Text(text) if push_text(into, text) || self.wanted.infinity.push(into, name, text) => {
                 return Ok(());
             }
-            Cell::Text(text) => format!("{} does not fit", shorten(text)),
+            Cell::Text(text) => format!("cannot convert the value {}", shorten(text)),
             Cell::Unchanged if self.wanted.marks_unchanged => {
                 self.mark_unchanged(column, false);
                 return self.push_unknown(column);
             }
-            Cell::Unchanged => "the log does not have a large value that an update has left as it was. Run ALTER TABLE … REPLICA \
-                                IDENTITY FULL, or leave the column out"
-                .to_owned(),
+            Cell::Unchanged => {
+                "the WAL omits a large (TOAST) value that an update left unchanged. Run ALTER TABLE … \
+             REPLICA IDENTITY FULL, or omit the column"
+                    .to_owned()
+            }
         };
         Err(OperatorError::fatal(format!("column `{name}` of type {data_type}: {reason}")))
     }
@@ -51,7 +53,7 @@ impl Rows {
             into => into.push_number(b"0"),
         };
         if !is_pushed {
-            let reason = "the log does not have a value, and the column is NOT NULL";
+            let reason = "the WAL has no value, but the column is NOT NULL";
             return Err(OperatorError::fatal(format!("column `{name}` of type {data_type}: {reason}")));
         }
         Ok(())

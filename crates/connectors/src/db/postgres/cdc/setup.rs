@@ -1,4 +1,5 @@
-//! What has to be there before a log can be read: tables, a publication, a slot. Each that is missing or wrong is told with what to do.
+//! Checks and creates the prerequisites of logical replication: the tables, a publication and a slot. Each
+//! problem is reported with its remedy.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +13,12 @@ use super::{Publication, Settings, Start};
 use crate::db::Failure;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
-/// PostgreSQL's numbers of types.
+/// The OIDs of PostgreSQL's integer types.
 const WHOLE_NUMBERS: [&str; 3] = ["20", "21", "23"];
 const UUID: &str = "2950";
 
-/// Bytes of a slot's log that are read for tables that are read anew.
+/// Maximum WAL backlog of an existing slot that is replayed for a new snapshot. A slot with a larger backlog
+/// is recreated.
 const MAX_BACKLOG: Lsn = 256 << 20;
 
 impl Settings {
@@ -37,10 +39,11 @@ impl Settings {
             return Ok(Progress { tables, ..Progress::default() });
         }
         let server = self.server(connection)?;
-        let level = connection.query("SHOW wal_level").map_err(self.failed("cannot ask for 'wal_level'"))?;
+        let level = connection.query("SHOW wal_level").map_err(self.failed("cannot query 'wal_level'"))?;
         if one(&level) != Some("logical") {
             return Err(self.fatal(
-                "the server's log has no rows. Run ALTER SYSTEM SET wal_level = logical, and start the server again",
+                "logical replication is not enabled. Run ALTER SYSTEM SET wal_level = logical, and \
+                 restart the server",
             ));
         }
         for (table, identity) in tables.iter().zip(identities) {
@@ -66,7 +69,7 @@ impl Settings {
                 if self.start == Start::Initial && end.saturating_sub(confirmed) > MAX_BACKLOG =>
             {
                 let drop = format!("SELECT pg_drop_replication_slot({})", literal(&self.slot));
-                connection.query(&drop).map_err(self.failed("cannot begin the slot anew"))?;
+                connection.query(&drop).map_err(self.failed("cannot recreate the slot"))?;
                 self.create_slot(connection, &server)?
             }
             Some(confirmed) => {
@@ -104,7 +107,7 @@ impl Settings {
             matches("n.nspname", &self.schema),
             matches("c.relname", &self.table)
         );
-        let rows = connection.query(&query).map_err(self.failed("cannot look for tables"))?;
+        let rows = connection.query(&query).map_err(self.failed("cannot list tables"))?;
         let (mut tables, mut identities): (Vec<Table>, Vec<String>) = (Vec::new(), Vec::new());
         let mut partitioned = None;
         for row in rows {
@@ -136,7 +139,8 @@ impl Settings {
         match (tables.is_empty(), partitioned) {
             (false, _) => Ok((tables, identities)),
             (true, Some(name)) => Err(self.fatal(format!(
-                "table {name} is partitioned, and its log is that of its partitions: name them by a pattern in 'table-name'"
+                "table {name} is partitioned, and its changes are logged under its partitions: match \
+                 them with a pattern in 'table-name'"
             ))),
             (true, None) => Err(self.fatal(format!("there is no table {}.{}", self.schema, self.table))),
         }
@@ -153,7 +157,7 @@ impl Settings {
              UNION ALL SELECT NULL, NULL FROM pg_publication WHERE pubname = {0}",
             literal(&self.publication)
         );
-        let published = connection.query(&query).map_err(self.failed("cannot look for the publication"))?;
+        let published = connection.query(&query).map_err(self.failed("cannot query the publication"))?;
         let has = |table: &&Table| {
             let is_it =
                 |row: &Vec<Option<String>>| *row == [Some(table.schema.clone()), Some(table.name.clone())];
@@ -185,7 +189,7 @@ impl Settings {
                 (true, _) => format!("ALTER PUBLICATION {name} ADD TABLE {}", missing.join(", ")),
             };
             if self.create == Publication::Given {
-                let what = format!("the log does not have the changes of the table. Run {statement}");
+                let what = format!("the table's changes are not published. Run {statement}");
                 return Err(self.fatal(what));
             }
             let mut other = Connection::open(&self.address).map_err(self.failed("cannot connect"))?;
@@ -197,11 +201,13 @@ impl Settings {
                     std::thread::sleep(Duration::from_millis(20));
                 }
                 Err(failure) if failure.may_pass => {
-                    return Err(self.failed("cannot make the publication")(failure));
+                    return Err(self.failed("cannot create the publication")(failure));
                 }
                 Err(failure) => {
                     let said = failure.message;
-                    return Err(self.fatal(format!("{said}. Let somebody who may do it run {statement}")));
+                    return Err(self.fatal(format!(
+                        "{said}. Ask a user with the required privileges to run {statement}"
+                    )));
                 }
             }
         }
@@ -213,11 +219,12 @@ impl Settings {
         self.recognise(&server, progress)?;
         self.look_for_tables(connection, &mut progress.tables)?;
         match self.slot(connection)? {
-            None => Err(self.fatal(self.gone("slot '{slot}' is not there any more", None))),
+            None => Err(self.fatal(self.gone("slot '{slot}' no longer exists", None))),
             Some(slot) if slot.confirmed > progress.next => {
                 let (confirmed, next) = (shown(slot.confirmed), shown(progress.next));
                 let why = format!(
-                    "slot '{{slot}}' was read up to {confirmed} by somebody else, or made anew there, and the job wants to go on from {next}"
+                    "slot '{{slot}}' was advanced to {confirmed} by another consumer, or recreated \
+                     there, but the job must resume from {next}"
                 );
                 Err(self.fatal(self.gone(&why, Some(&slot))))
             }
@@ -229,8 +236,10 @@ impl Settings {
     fn moment(&self, connection: &mut Connection) -> OperatorResult<Moment> {
         let rows = connection
             .query("SELECT pg_current_snapshot()")
-            .map_err(self.failed("cannot ask what is shown"))?;
-        one(&rows).and_then(Moment::parse).ok_or_else(|| self.fatal("the server does not say what it shows"))
+            .map_err(self.failed("cannot query the transaction snapshot"))?;
+        one(&rows)
+            .and_then(Moment::parse)
+            .ok_or_else(|| self.fatal("the server returned no transaction snapshot"))
     }
 
     pub(super) fn wait(
@@ -241,7 +250,7 @@ impl Settings {
         let mut tell_at = Instant::now() + Duration::from_secs(10);
         while !is_due(&self.moment(connection)?) {
             if Instant::now() > tell_at {
-                tracing::warn!("{}: waiting for transactions that have begun before the job", self.place());
+                tracing::warn!("{}: waiting for transactions that started before the job", self.place());
                 tell_at += Duration::from_secs(60);
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -251,14 +260,15 @@ impl Settings {
 
     pub(super) fn end_of_log(&self, connection: &mut Connection) -> OperatorResult<Lsn> {
         let rows = connection.query("SELECT pg_current_wal_insert_lsn()");
-        let rows = rows.map_err(self.failed("cannot ask for the end of the log"))?;
-        one(&rows).and_then(lsn_of).ok_or_else(|| self.fatal("the server does not say where its log ends"))
+        let rows = rows.map_err(self.failed("cannot query the current WAL position"))?;
+        one(&rows).and_then(lsn_of).ok_or_else(|| self.fatal("the server returned no WAL position"))
     }
 }
 
 fn no_identity(place: &str) -> String {
     format!(
-        "{place}: the log does not tell which row is gone. Give it a PRIMARY KEY, or run ALTER TABLE … REPLICA IDENTITY FULL"
+        "{place}: the table has no replica identity, so deleted rows cannot be identified. Add a \
+         PRIMARY KEY, or run ALTER TABLE … REPLICA IDENTITY FULL"
     )
 }
 

@@ -1,8 +1,9 @@
-//! Which transactions a database shows to whoever reads its tables.
+//! Determines which transactions are visible to the snapshot query.
 //!
-//! A transaction can be in the log and not be shown yet: what it did is not taken back from rows that do not have it.
+//! A transaction can be in the WAL before it is visible. Its changes must not be undone in rows that do not
+//! contain them.
 
-/// What `txid_current_snapshot()` says.
+/// The result of `txid_current_snapshot()`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Shown {
     /// Of these and later ones nothing is shown.

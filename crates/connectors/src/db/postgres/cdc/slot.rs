@@ -1,4 +1,5 @@
-//! The slot: where the server notes how far its log was read, and from where on it keeps it.
+//! Inspects and creates the replication slot, which records the confirmed LSN and makes the server retain the
+//! WAL after it.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +12,13 @@ use super::progress::Moment;
 use super::setup::one;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
-/// The first version whose standbys can have a copy of a slot.
+/// The first PostgreSQL version that supports failover slots.
 const WITH_FAILOVER: u32 = 17;
 
-/// How long a new job waits for a slot that somebody reads.
+/// How long a new job waits for a slot that is in use.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// A slot that is there.
+/// The state of an existing slot.
 #[derive(Debug)]
 pub(super) struct Slot {
     /// All before this place was confirmed.
@@ -35,14 +36,15 @@ impl Settings {
              FROM pg_replication_slots s LEFT JOIN pg_stat_activity a ON a.pid = s.active_pid WHERE s.slot_name = {}",
             literal(&self.slot)
         );
-        let rows = connection.query(&query).map_err(self.failed("cannot look for the slot"))?;
+        let rows = connection.query(&query).map_err(self.failed("cannot query the slot"))?;
         let Some(row) = rows.first() else { return Ok(None) };
         let text = |at: usize| row.get(at).and_then(Option::as_deref);
         let (plugin, database) = (text(0).unwrap_or_default(), text(3).unwrap_or_default());
         let slot = &self.slot;
         if plugin != "pgoutput" || database != self.address.database {
             return Err(self.fatal(format!(
-                "slot '{slot}' is one of plug-in '{plugin}' for database '{database}': take another name for 'slot.name'"
+                "slot '{slot}' belongs to plugin '{plugin}' and database '{database}': choose \
+                 another 'slot.name'"
             )));
         }
         let reader = text(4).map(|process| {
@@ -53,7 +55,7 @@ impl Settings {
         });
         let slot = Slot { confirmed: text(1).and_then(lsn_of).unwrap_or_default(), reader };
         if text(2) == Some("lost") {
-            let why = "the server has deleted the log that slot '{slot}' needs (max_slot_wal_keep_size)";
+            let why = "the server has removed WAL that slot '{slot}' needs (max_slot_wal_keep_size)";
             return Err(self.fatal(self.gone(why, Some(&slot))));
         }
         Ok(Some(slot))
@@ -87,17 +89,18 @@ impl Settings {
     pub(super) fn gone(&self, why: &str, slot: Option<&Slot>) -> String {
         let name = &self.slot;
         let advice = match slot.map(|slot| &slot.reader) {
-            None => "Start the job anew, without its checkpoint or savepoint".to_owned(),
+            None => "Restart the job from scratch, without its checkpoint or savepoint".to_owned(),
             Some(Some(reader)) => format!(
-                "The slot is read by {reader}: leave it to that one, and start this job anew with a 'slot.name' of its own, without its checkpoint \
-                 or savepoint"
+                "The slot is in use by {reader}: restart this job from scratch with its own \
+                 'slot.name', without its checkpoint or savepoint"
             ),
             Some(None) => format!(
-                "Start the job anew, without its checkpoint or savepoint. If no other job has the slot, not even one that is stopped, run SELECT \
-                 pg_drop_replication_slot('{name}') before; else take another 'slot.name'"
+                "Restart the job from scratch, without its checkpoint or savepoint. If no other job \
+                 uses the slot, not even a stopped one, first run SELECT \
+                 pg_drop_replication_slot('{name}'); otherwise choose another 'slot.name'"
             ),
         };
-        format!("{}, so that changes are missing. {advice}", why.replace("{slot}", name))
+        format!("{}, so changes are missing. {advice}", why.replace("{slot}", name))
     }
 
     /// Answers from where on the log has all transactions that the database does not show from now on.
@@ -107,7 +110,8 @@ impl Settings {
             Connection::open_replication(&self.address).map_err(self.failed("cannot connect"))?;
         if self.failover && server.version < WITH_FAILOVER {
             notice::warn(format_args!(
-                "{}: PostgreSQL {} has no slots that its standbys know ('debezium.slot.failover'): after a failover the job has to be started anew",
+                "{}: PostgreSQL {} does not support failover slots ('debezium.slot.failover'): after \
+                 a failover the job must be restarted from scratch",
                 self.place(),
                 server.version
             ));
@@ -115,14 +119,15 @@ impl Settings {
         let command = create_command(&self.slot, self.failover && server.version >= WITH_FAILOVER);
         let created = creating.query(&command).map_err(&failed)?;
         let text = |at: usize| created.first().and_then(|row| row.get(at)?.as_deref()).unwrap_or_default();
-        let next = lsn_of(text(1)).ok_or_else(|| self.fatal("the new slot does not say where it begins"))?;
+        let next =
+            lsn_of(text(1)).ok_or_else(|| self.fatal("the server returned no start LSN for the new slot"))?;
         let query = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT {}; SELECT pg_current_snapshot(); COMMIT",
             literal(text(2))
         );
         let before = connection.query(&query).map_err(&failed)?;
         let before = one(&before).and_then(Moment::parse);
-        let before = before.ok_or_else(|| self.fatal("the server does not say what it shows"))?;
+        let before = before.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
         // A transaction is in the log a moment before others see it, or long before if a standby has to confirm it.
         self.wait(connection, |moment| moment.covers(&before))?;
         tracing::info!("{}: slot '{}' was created at {}", self.place(), self.slot, shown(next));

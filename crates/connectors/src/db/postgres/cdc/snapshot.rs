@@ -1,4 +1,5 @@
-//! Reads tables as they were where the log begins, in the order of their keys, so that another can read on behind any row.
+//! Reads the initial snapshot of the tables as of the start LSN. Rows are read in key order, so a restored
+//! reader can resume after any row.
 
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_types::row_kind::{DELETE, INSERT};
@@ -94,8 +95,8 @@ impl Settings {
         }
         if let Some(table) = told.tables.iter().find(|table| table.last.as_ref().is_some_and(Vec::is_empty)) {
             return Err(self.fatal(format!(
-                "table {}.{} has no primary key, so that it cannot be read on from the middle. Drop the slot, and start the job anew, \
-                 without its checkpoint",
+                "table {}.{} has no primary key, so its partial snapshot cannot be resumed. Drop the \
+                 slot, and restart the job from scratch, without its checkpoint",
                 table.schema, table.name
             )));
         }
@@ -107,7 +108,7 @@ impl Settings {
         );
         let shown = connection.query(&begin).map_err(self.failed("cannot read the tables"))?;
         let shown = shown.first().and_then(|row| Shown::parse(row.first()?.as_deref()?));
-        let shown = shown.ok_or_else(|| self.fatal("the server does not say which transactions it shows"))?;
+        let shown = shown.ok_or_else(|| self.fatal("the server returned no transaction snapshot"))?;
         let Some(before) = self.rewind(told, shown, outlet)? else { return Ok(false) };
         for (at, before) in before.into_iter().enumerate() {
             if !told.tables[at].is_read && !self.read_table(connection, told, at, before, outlet)? {
@@ -126,9 +127,11 @@ impl Settings {
             // Everything that is shown is in the log before this message, which also makes it go on when nothing else happens.
             let mut other = Connection::open(&self.address).map_err(self.failed("cannot connect"))?;
             let mark = "SELECT pg_logical_emit_message(true, 'streamkeeper', '')";
-            let rows = other.query(mark).map_err(self.failed("cannot mark a place in the log"))?;
+            let rows = other
+                .query(mark)
+                .map_err(self.failed("cannot write a marker to the WAL with pg_logical_emit_message"))?;
             let end = rows.first().and_then(|row| lsn_of(row.first()?.as_deref()?));
-            let end = end.ok_or_else(|| self.fatal("the server does not say where its log ends"))?;
+            let end = end.ok_or_else(|| self.fatal("the server returned no WAL position"))?;
             let mut stream = Stream::start(self, told.next, &outlet.wishes)?;
             while rewind.place < end {
                 if outlet.wishes.are_over() {

@@ -1,7 +1,9 @@
-//! A slot's log as the server sends it, and what it is told in return.
+//! The logical replication stream of a slot, and the status updates sent back to the server.
 //!
-//! A server that shuts down waits until whoever follows its log has confirmed all of it, and refuses everybody else meanwhile. A job cannot confirm what
-//! is in no checkpoint yet, and has no checkpoint as long as its sink is away. So it lets go then, and reads on from the slot when the server is back.
+//! A server that is shutting down waits until its replication clients have confirmed the whole WAL, and
+//! rejects new connections meanwhile. A job can confirm only checkpointed positions, and cannot checkpoint
+//! while its sink is unavailable. So the job disconnects in that case, and resumes from the slot when the
+//! server is back.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,24 +18,26 @@ use crate::db::Failure;
 use crate::db::cdc::Wishes;
 use crate::db::postgres::client::{Connection, literal, quoted};
 
-/// How long a slot may be in use by one who has just gone.
+/// How long a slot may stay in use by a consumer that has just disconnected.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The server is told at least this often that somebody listens; it gives up after `wal_sender_timeout`, mostly a minute.
+/// Maximum interval between status updates. The server disconnects after `wal_sender_timeout`, usually one
+/// minute.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
-/// A server that says nothing for so long, though it was asked, is asked by another connection: it may be busy with a large transaction.
+/// If the server ignores reply requests for this long, it is probed over another connection: it may be busy
+/// with a large transaction.
 const SILENCE: Duration = Duration::from_secs(60);
-/// How often it is asked so at most, and how long that may take.
+/// The minimum interval between probes, and the timeout of each.
 const LOOK_INTERVAL: Duration = Duration::from_secs(4);
-/// A server that wants to know so often how far was read, though it has nothing more to tell, waits for the end.
+/// A server that requests this many status updates without sending new WAL is waiting to shut down.
 const MAX_ASKED: u32 = 3;
-/// How long to wait for news before looking at what else there is to do.
+/// How long to wait for a message before doing other work.
 const PATIENCE: Duration = Duration::from_millis(100);
-/// What a server answers that shuts down, or has not started yet.
+/// The SQLSTATEs of a server that is shutting down or starting up.
 const SHUTDOWN: [&str; 3] = ["57P01", "57P02", "57P03"];
-/// Seconds from 1970 to 2000.
+/// PostgreSQL's epoch (2000-01-01) in Unix seconds.
 const EPOCH_SECONDS: u64 = 946_684_800;
 
-/// What comes of a log.
+/// An item of the replication stream: a message, or an LSN that has been reached.
 pub(super) enum News {
     /// One of `pgoutput`'s messages.
     Message(Bytes),
@@ -71,7 +75,7 @@ impl<'a> Stream<'a> {
             let connection = Connection::open_replication(&settings.address);
             let mut connection = connection.map_err(settings.failed("cannot connect"))?;
             let process = connection.query("SELECT pg_backend_pid()");
-            let process = process.map_err(settings.failed("cannot follow the log"))?;
+            let process = process.map_err(settings.failed("cannot stream the WAL"))?;
             match connection.follow(&command, PATIENCE) {
                 Ok(()) => {
                     let now = Instant::now();
@@ -130,7 +134,7 @@ impl<'a> Stream<'a> {
                 }
                 Ok(Some(News::Passed(place)))
             }
-            _ => Err(self.settings.fatal("the log is malformed")),
+            _ => Err(self.settings.fatal("the replication stream is malformed")),
         }
     }
 
@@ -153,9 +157,11 @@ impl<'a> Stream<'a> {
         let answer = Connection::open(&address).and_then(|mut connection| connection.query(&query));
         let reason = match answer {
             Ok(rows) if one(&rows) == Some(&self.process) => return Ok(()),
-            Ok(_) => "the server has ended the stream".to_owned(),
+            Ok(_) => "the server closed the replication stream".to_owned(),
             Err(failure) if SHUTDOWN.iter().any(|code| failure.is(code)) => {
-                "the server shuts down, and the job lets go of its log until it is back".to_owned()
+                "the server is shutting down; the job disconnects from the replication stream until \
+                 it is back"
+                    .to_owned()
             }
             // It is there, and has too many connections for another one.
             Err(failure) if failure.code.is_some() => return Ok(()),
@@ -201,14 +207,14 @@ impl Settings {
     fn stopped(&self, failure: Failure) -> OperatorError {
         if failure.is("42704") {
             return self.fatal(format!(
-                "cannot follow the log: {}. The slot may be older than the publication. Start the job anew, without its checkpoint or savepoint, and with \
-                 another 'slot.name'",
+                "cannot stream the WAL: {}. The slot may be older than the publication. Restart the \
+                 job from scratch, without its checkpoint or savepoint, and with another 'slot.name'",
                 failure.message
             ));
         }
         match failure.is("55006") {
             true => OperatorError::recoverable(self.in_use(None)),
-            false => self.failed("cannot follow the log")(failure),
+            false => self.failed("cannot stream the WAL")(failure),
         }
     }
 
@@ -219,10 +225,11 @@ impl Settings {
             self.slot(&mut connection).ok()??.reader
         });
         format!(
-            "{}: slot '{}' is read by {}. Each table of each job needs a 'slot.name' of its own: take another one here if that is another job",
+            "{}: slot '{}' is in use by {}. Each table of each job needs its own 'slot.name': choose \
+             a different one if that is another job",
             self.place(),
             self.slot,
-            reader.as_deref().unwrap_or("somebody else")
+            reader.as_deref().unwrap_or("another consumer")
         )
     }
 

@@ -1,4 +1,5 @@
-//! Slots that stay when their jobs are gone. The server keeps its log for them until its disk is full, so that people have to hear of them.
+//! Finds orphaned replication slots, which outlive their jobs. The server retains WAL for them until its disk
+//! is full, so users must be warned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,10 +9,10 @@ use streamkeeper_formats::options::Options;
 use super::{CONNECTOR, address};
 use crate::db::postgres::client::{Connection, literal};
 
-/// How long a server may take to answer.
+/// Timeout for the server's response.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The slot of a table.
+/// The replication slot of a table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slot {
     /// Its name.
@@ -22,7 +23,7 @@ pub struct Slot {
     pub drop: String,
 }
 
-/// A slot that nobody reads.
+/// A slot without a consumer, and the size of the WAL that it retains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unread {
     /// Which one.

@@ -1,14 +1,15 @@
-//! Where a server is, who asks, and how: what a JDBC URL says, by the names that PostgreSQL's Java driver has.
+//! PostgreSQL connection settings, parsed from a JDBC URL with the parameter names of the PostgreSQL JDBC
+//! driver.
 
 use std::time::Duration;
 
 use super::Tls;
 use crate::db::{JdbcUrl, Role};
 
-/// How long to wait for a server that does not answer.
+/// The default connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Tuning of the Java driver for which there is no need here.
+/// JDBC driver tuning parameters, which are silently ignored.
 const NEEDLESS: &[&str] = &[
     "adaptiveFetch",
     "allowEncodingChanges",
@@ -34,10 +35,10 @@ const NEEDLESS: &[&str] = &[
     "stringtype",
 ];
 
-/// What changes nothing here, though somebody may count on it.
+/// Parameters that have no effect and cause a warning, because users may rely on them.
 const WITHOUT_EFFECT: &[&str] = &["autosave", "loadBalanceHosts", "maxResultBuffer", "tcpKeepAlive"];
 
-/// A database.
+/// The hosts, credentials and connection settings of a database.
 #[derive(Clone)]
 pub(crate) struct Address {
     /// Tried in their order.
@@ -91,7 +92,8 @@ impl Address {
                 "currentSchema" => address.settings.push(("search_path", value)),
                 "options" => address.settings.push(("options", value)),
                 "connectTimeout" | "loginTimeout" | "connect_timeout" | "socketTimeout" => {
-                    let seconds = value.parse().map_err(|_| format!("with a number of seconds as {name}"))?;
+                    let seconds =
+                        value.parse().map_err(|_| format!("valid: {name} must be a number of seconds"))?;
                     let timeout = Duration::from_secs(seconds);
                     match (seconds, name.as_str()) {
                         // No limit.

@@ -1,9 +1,10 @@
-//! What an error of PostgreSQL asks for, by Appendix A of its documentation, "PostgreSQL Error Codes"
-//! (<https://www.postgresql.org/docs/current/errcodes-appendix.html>): five characters, of which the first two are the class.
+//! Classifies PostgreSQL's SQLSTATE codes as retryable or fatal, following Appendix A, "PostgreSQL Error
+//! Codes" (<https://www.postgresql.org/docs/current/errcodes-appendix.html>). A code has five characters, of
+//! which the first two are the class.
 
 use crate::db::Answer;
 
-/// Codes and whole classes; the first that fits counts, and what is not here is the statement's fault.
+/// Codes and classes with their recovery. The first match wins; any other code is blamed on the statement.
 const ANSWERS: &[(&str, Answer)] = &[
     // transaction_resolution_unknown, statement_completion_unknown
     ("08007", Answer::StartAgain),

@@ -1,6 +1,6 @@
-//! A connection to a server: statements, `COPY` both ways, and the stream of a replication slot.
+//! A PostgreSQL connection: statements, `COPY` in both directions, and streaming from a replication slot.
 //!
-//! After a [`Failure`] a connection is of no more use: nobody knows what the server will say next.
+//! A connection must be discarded after a [`Failure`], because its protocol state is unknown.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -20,13 +20,13 @@ use crate::db::{self, Answer, Failure, Role};
 use crate::tls::Mode;
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Of one message, which is a row, or the old and the new one of an update.
+/// Maximum size of a message, which holds one row, or the old and new row of an update.
 const MAX_MESSAGE: usize = 256 << 20;
-/// Says that a stream goes both ways from now on.
+/// The tag of the `CopyBothResponse` message, which starts a bidirectional stream.
 const COPY_BOTH: u8 = b'W';
 
 fn unexpected(what: &str) -> Failure {
-    Failure::settings(format!("the server has {what}; does it speak PostgreSQL's protocol?"))
+    Failure::settings(format!("protocol violation: the server {what}; is it a PostgreSQL server?"))
 }
 
 /// All that helps whoever has to find the cause; where the server was is kept apart, since it may have a whole row.
@@ -143,7 +143,7 @@ impl Connection {
                     let known = body.mechanisms().any(|mechanism| Ok(mechanism == sasl::SCRAM_SHA_256))?;
                     if !known {
                         return Err(Failure::settings(
-                            "the server asks for a login other than SCRAM-SHA-256",
+                            "the server requires a SASL mechanism other than SCRAM-SHA-256",
                         ));
                     }
                     let unbound = sasl::ChannelBinding::unsupported();
@@ -152,13 +152,17 @@ impl Connection {
                     self.send(|out| frontend::sasl_initial_response(sasl::SCRAM_SHA_256, &first, out))?;
                 }
                 Message::AuthenticationSaslContinue(body) => {
-                    let scram = scram.as_mut().ok_or_else(|| unexpected("gone on with no login"))?;
+                    let scram = scram
+                        .as_mut()
+                        .ok_or_else(|| unexpected("continued a SASL exchange that was not started"))?;
                     scram.update(body.data())?;
                     let next = scram.message().to_vec();
                     self.send(|out| frontend::sasl_response(&next, out))?;
                 }
                 Message::AuthenticationSaslFinal(body) => {
-                    let scram = scram.as_mut().ok_or_else(|| unexpected("ended no login"))?;
+                    let scram = scram
+                        .as_mut()
+                        .ok_or_else(|| unexpected("finished a SASL exchange that was not started"))?;
                     scram.finish(body.data())?;
                 }
                 Message::BackendKeyData(_) => {}
@@ -167,9 +171,12 @@ impl Connection {
                 | Message::AuthenticationSspi
                 | Message::AuthenticationKerberosV5
                 | Message::AuthenticationScmCredential => {
-                    return Err(Failure::settings("the server asks for a login other than by password"));
+                    return Err(Failure::settings(
+                        "the server requires an authentication method other than a password, which is \
+                     not supported",
+                    ));
                 }
-                _ => return Err(unexpected("answered something else to a login")),
+                _ => return Err(unexpected("sent an unexpected message during authentication")),
             }
         }
     }
@@ -199,7 +206,7 @@ impl Connection {
         let length = header.len() as usize + 1;
         if length > MAX_MESSAGE {
             let most = MAX_MESSAGE >> 20;
-            return Err(Failure::settings(format!("a row has more than {most} MiB")));
+            return Err(Failure::settings(format!("a row is larger than {most} MiB")));
         }
         Ok(self.received.len() >= length)
     }
@@ -241,7 +248,7 @@ impl Connection {
                 }
                 Message::ReadyForQuery(_) => return Ok(rows),
                 Message::CopyInResponse(_) | Message::CopyOutResponse(_) => {
-                    return Err(unexpected("begun to copy"));
+                    return Err(unexpected("started an unexpected COPY"));
                 }
                 _ => {}
             }
@@ -253,7 +260,7 @@ impl Connection {
         self.send(|out| frontend::query(statement, out))?;
         match self.receive()? {
             Message::CopyOutResponse(_) => Ok(()),
-            _ => Err(unexpected("not begun to copy")),
+            _ => Err(unexpected("did not start the COPY")),
         }
     }
 
@@ -279,7 +286,7 @@ impl Connection {
                     Ok(IsNull::No)
                 };
                 frontend::bind("", "", [], values.iter(), write, [], out).map_err(|_| {
-                    io::Error::new(ErrorKind::InvalidInput, "the rows are more than a message holds")
+                    io::Error::new(ErrorKind::InvalidInput, "the rows exceed the maximum message size")
                 })?;
                 frontend::execute("", 0, out)
             })?;
@@ -318,7 +325,7 @@ impl Connection {
     ) -> Result<u64, Failure> {
         self.send(|out| frontend::query(statement, out))?;
         if !matches!(self.receive()?, Message::CopyInResponse(_)) {
-            return Err(unexpected("not begun to copy"));
+            return Err(unexpected("did not start the COPY"));
         }
         let mut waiting = BytesMut::with_capacity(2 * CHUNK_BYTES);
         let write = |waiting: &mut BytesMut, stream: &mut Stream| -> Result<(), Failure> {
@@ -365,7 +372,7 @@ impl Connection {
                 return Ok(());
             }
             if self.take()?.is_some() {
-                return Err(unexpected("not begun to follow the slot"));
+                return Err(unexpected("did not start streaming from the replication slot"));
             }
         }
     }
@@ -390,7 +397,7 @@ impl Connection {
         match self.take()? {
             None => Ok(None),
             Some(Message::CopyData(data)) => Ok(Some(data.into_bytes())),
-            Some(_) => Err(Failure::lost(&io::Error::other("the server has ended the stream"))),
+            Some(_) => Err(Failure::lost(&io::Error::other("the server closed the replication stream"))),
         }
     }
 
@@ -418,7 +425,8 @@ fn secured(mut socket: TcpStream, host: &str, address: &Address, mode: Mode) -> 
         return match mode {
             Mode::Prefer => Ok(Stream::Plain(socket)),
             _ => Err(Failure::settings(
-                "the server offers no TLS: set its 'ssl = on', or sslmode=disable here",
+                "the server does not support TLS: set 'ssl = on' on the server, or connect with \
+                 sslmode=disable",
             )),
         };
     }

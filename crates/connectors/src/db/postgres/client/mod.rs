@@ -1,10 +1,10 @@
-//! A client of PostgreSQL: for tables (`jdbc`) and for their log (`postgres-cdc`).
+//! A PostgreSQL client, used by the `jdbc` and `postgres-cdc` connectors.
 //!
-//! - `address`: where a server is, who asks, and how; from a JDBC URL
-//! - `tls`: whom to trust
-//! - `codes`: what an error asks for
-//! - `connection`: statements, `COPY`, and the stream of a replication slot
-//! - `names`: names and values in SQL
+//! - `address`: connection settings from a JDBC URL
+//! - `tls`: TLS settings
+//! - `codes`: which errors can be retried
+//! - `connection`: statements, `COPY`, and streaming from a replication slot
+//! - `names`: quoting of identifiers and literals
 
 mod address;
 mod codes;

@@ -1,4 +1,4 @@
-//! Names and values in SQL.
+//! Quotes identifiers and literals for PostgreSQL.
 
 /// A name in quotes, whatever is in it.
 pub(crate) fn quoted(name: &str) -> String {

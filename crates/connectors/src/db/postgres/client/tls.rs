@@ -1,4 +1,5 @@
-//! TLS to PostgreSQL, by the names that its Java driver has: `sslmode`, `sslrootcert`, `sslcert` and `sslkey`.
+//! TLS settings for PostgreSQL, with the JDBC driver's parameter names: `sslmode`, `sslrootcert`, `sslcert`
+//! and `sslkey`.
 
 use std::path::{Path, PathBuf};
 
@@ -31,7 +32,8 @@ impl Tls {
                 ("sslmode", "verify-full") => mode = Some(Mode::VerifyFull),
                 ("sslmode", _) => {
                     return Err(format!(
-                        "with sslmode disable, prefer, require, verify-ca or verify-full instead of '{value}'"
+                        "valid: sslmode must be disable, prefer, require, verify-ca or verify-full, \
+                         not '{value}'"
                     ));
                 }
                 ("ssl", _) => has_ssl = value != "false",
@@ -39,7 +41,7 @@ impl Tls {
                 ("sslrootcert", _) => tls.trusted = Some(value.into()),
                 ("sslcert", _) => tls.certificate = Some(value.into()),
                 ("sslkey", _) => tls.key = Some(value.into()),
-                _ => return Err(format!("without '{name}', which is not supported")),
+                _ => return Err(format!("valid: the parameter '{name}' is not supported")),
             }
         }
         // `ssl=true` alone asks for everything, unless its factory trusts everybody.
