@@ -1,6 +1,7 @@
-//! What is known of alerts, from leader to leader: one document, which only the leader writes; and the settings that everybody follows.
+//! Stores alert state across leader changes, in one document that only the leader writes, and watches the
+//! alert settings.
 //!
-//! Invariant: what was written by one leader is read by the next one, and nothing is written by one that has been replaced.
+//! Invariant: the next leader reads what the previous one wrote, and a deposed leader cannot write.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,7 +17,7 @@ use crate::error::Result;
 use crate::follow::{Fold, Followed, follow};
 use crate::guard::{Guard, Write};
 
-/// The document of alerts, for the leader of one epoch.
+/// Reads and writes the alert state document for the leader of one epoch.
 #[derive(Debug)]
 pub struct AlertDocument {
     cluster: Cluster,
@@ -48,7 +49,7 @@ impl AlertDocument {
         let version = found.as_ref().map(|(_, stat)| stat.version);
         let known = found.and_then(|(text, _)| {
             let read = document::decode(&text);
-            read.inspect_err(|reason| tracing::warn!("{path} is ignored, and replaced: {reason}")).ok()
+            read.inspect_err(|reason| tracing::warn!("ignoring and replacing {path}: {reason}")).ok()
         });
         Ok(Some((Self { cluster: cluster.clone(), guard, version }, known)))
     }
@@ -66,13 +67,13 @@ impl AlertDocument {
         };
         // Whether the epoch has ended is told by the write.
         let (_keep, revoked) = watch::channel(false);
-        self.guard.write(&self.cluster, "write what is known of alerts", &[write], revoked).await?;
+        self.guard.write(&self.cluster, "write the alert state", &[write], revoked).await?;
         self.version = Some(self.version.map_or(0, |version| version + 1));
         Ok(())
     }
 }
 
-/// The settings, as they are followed.
+/// The current alert settings, as watched in ZooKeeper.
 #[derive(Debug, Clone, Default)]
 pub struct AlertSettings(Settings);
 

@@ -1,6 +1,6 @@
-//! Tables and views, as the statements that make them.
+//! Stores the cluster's catalog in ZooKeeper: tables and views, as their DDL statements.
 //!
-//! Invariant: a document is changed at the version that its writer has seen, or not at all.
+//! Invariant: a document is changed only if it is still at the version that the writer read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use crate::error::{Error, Result};
 use crate::follow::{Fold, Followed, follow};
 use crate::layout::checked;
 
-/// Objects of one database.
+/// Maximum number of objects in one database.
 pub const MAX_OBJECTS: usize = 10_000;
 
-/// Changes in one transaction.
+/// Maximum number of changes in one transaction.
 pub const MAX_CHANGES: usize = 1_000;
 
-/// How often a write is tried anew because somebody else came first.
+/// Maximum number of attempts of a write that conflicts with concurrent writes.
 const ATTEMPTS: usize = 20;
 
-/// What an object is.
+/// The kind of a catalog object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ObjectKind {
@@ -34,7 +34,7 @@ pub enum ObjectKind {
     View,
 }
 
-/// `catalog/<database>/<object>`.
+/// A table or view, stored at `catalog/<database>/<object>`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CatalogObject {
     /// What it is.
@@ -46,8 +46,8 @@ pub struct CatalogObject {
     pub details: Value,
 }
 
-/// `catalog/<database>`. A database that was made along with its first object has an empty znode, which says as much as this one's
-/// default.
+/// The properties of a database, stored at `catalog/<database>`. A database that was created implicitly with
+/// its first object has an empty znode, which is equivalent to the default value.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DatabaseContent {
     /// `COMMENT`.
@@ -58,7 +58,7 @@ pub struct DatabaseContent {
     pub options: BTreeMap<String, String>,
 }
 
-/// A change of the catalog. Without a version something new is made, without content something is dropped.
+/// A change to the catalog. Without a version it creates an entry, and without content it drops one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "what")]
 pub enum Change {
@@ -208,7 +208,7 @@ impl CatalogStore {
             return Ok(());
         }
         if changes.len() > MAX_CHANGES {
-            return Err(Error::TooMany { what: "changes of the catalog at once", limit: MAX_CHANGES });
+            return Err(Error::TooMany { what: "catalog changes in one transaction", limit: MAX_CHANGES });
         }
         let multi = self.transaction(changes).await?;
         match self.cluster.zookeeper().multi(multi).await {
@@ -316,7 +316,8 @@ impl CatalogStore {
     }
 }
 
-/// All databases, tables and views. Of one that cannot be read, the last good content stays, with the version of the other.
+/// All databases, tables and views. For an unreadable entry, the last valid content is retained, with the
+/// version of the unreadable one.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Catalog {
     databases: BTreeMap<String, Versioned<DatabaseContent>>,
@@ -398,7 +399,7 @@ impl Catalog {
                 }
             }
             if before.problems.get(&path) != Some(&reason) {
-                tracing::warn!("catalog/{path} is ignored, what it held before stays in force: {reason}");
+                tracing::warn!("ignoring catalog/{path}; its previous content stays in effect: {reason}");
             }
             catalog.problems.insert(path, reason);
         }
@@ -415,7 +416,7 @@ impl Fold for Catalog {
             Some((database, object)) => self.observe_object((database.to_owned(), object.to_owned()), found),
         };
         if let Some(reason) = problem {
-            tracing::warn!("catalog/{path} is ignored, what it held before stays in force: {reason}");
+            tracing::warn!("ignoring catalog/{path}; its previous content stays in effect: {reason}");
             self.problems.insert(path.to_owned(), reason);
         }
     }

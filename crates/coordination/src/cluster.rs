@@ -1,6 +1,6 @@
-//! A cluster's place in ZooKeeper.
+//! Opens or creates a cluster's znode tree in ZooKeeper.
 //!
-//! Invariant: opening a cluster that is there writes nothing.
+//! Invariant: opening an existing cluster writes nothing.
 
 use std::sync::Arc;
 
@@ -13,17 +13,17 @@ use crate::error::{Error, Result};
 use crate::layout::Layout;
 use crate::trouble::Troubles;
 
-/// How often opening looks again because others make the same znodes.
+/// Maximum number of attempts to open the cluster while other processes create the same znodes.
 const ATTEMPTS: usize = 20;
 
-/// `meta`: who made the cluster, and when. Its `v` is the version of the layout.
+/// The `meta` document: the creator and creation time of the cluster. Its `v` is the version of the layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Meta {
     created_ms: u64,
     created_by: String,
 }
 
-/// A session, and where the cluster is. Clones share the session.
+/// A ZooKeeper session together with the cluster's znode layout. Clones share the session.
 #[derive(Clone)]
 pub struct Cluster {
     zookeeper: ZooKeeper,

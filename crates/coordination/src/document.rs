@@ -1,7 +1,8 @@
-//! The text of a znode: one JSON object with the version of its format, `{"v":1,…}`.
+//! The format of a znode's content: one JSON object with a format version, `{"v":1,…}`.
 //!
-//! Invariant: what is written is at most [`MAX_BYTES`] long, or compressed, and can be read again; what is read is within the same limit
-//! and of a version that this build knows. Fields that this build does not know are let through, so that a later one may add some.
+//! Invariants: a written document is at most [`MAX_BYTES`] long, or compressed, and can be read back. A
+//! document that is read is within the same limit and has a supported version. Unknown fields are tolerated,
+//! so that a later release can add some.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -13,10 +14,10 @@ use crate::packed;
 /// The version of all formats that this build writes and reads.
 pub const VERSION: u32 = 1;
 
-/// Larger documents are refused, in bytes.
+/// Maximum size of a document, in bytes.
 pub const MAX_BYTES: usize = 256 * 1024;
 
-/// Larger documents are warned of, in bytes.
+/// Size above which writing a document logs a warning, in bytes.
 pub const WARN_BYTES: usize = 64 * 1024;
 
 /// A document, and the version of its znode.
@@ -41,7 +42,7 @@ pub(crate) fn encode<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
         });
     }
     if text.len() > WARN_BYTES {
-        tracing::warn!("{path} has {} bytes; documents over {MAX_BYTES} are refused", text.len());
+        tracing::warn!("{path} has {} bytes; documents over {MAX_BYTES} bytes are rejected", text.len());
     }
     Ok(text)
 }
@@ -62,7 +63,7 @@ fn text_of<T: Serialize>(path: &str, value: &T) -> Result<Vec<u8>> {
     let refused = |reason: String| Error::InvalidDocument { scope: path.to_owned(), reason };
     let Value::Object(fields) = serde_json::to_value(value).map_err(|error| refused(error.to_string()))?
     else {
-        return Err(refused("it is no JSON object".into()));
+        return Err(refused("it is not a JSON object".into()));
     };
     let mut object = serde_json::Map::new();
     object.insert("v".into(), VERSION.into());
@@ -80,7 +81,8 @@ pub(crate) fn decode<T: DeserializeOwned>(text: &[u8]) -> std::result::Result<T,
         return Err(format!("it has {} bytes, the limit is {MAX_BYTES}", text.len()));
     }
     let text = unpacked.as_deref().unwrap_or(text);
-    let value: Value = serde_json::from_slice(text).map_err(|error| format!("it is no JSON: {error}"))?;
+    let value: Value =
+        serde_json::from_slice(text).map_err(|error| format!("it is not valid JSON: {error}"))?;
     match value.get("v").and_then(Value::as_u64) {
         Some(version) if version == u64::from(VERSION) => {}
         Some(version) => {
@@ -117,9 +119,12 @@ mod tests {
 
     #[test]
     fn what_is_no_document_is_refused_with_a_reason() {
-        for (text, reason) in
-            [("", "no JSON"), ("{}", "no version"), (r#"{"v":2}"#, "has version 2"), ("[1]", "no version")]
-        {
+        for (text, reason) in [
+            ("", "not valid JSON"),
+            ("{}", "no version"),
+            (r#"{"v":2}"#, "has version 2"),
+            ("[1]", "no version"),
+        ] {
             let error = decode::<Value>(text.as_bytes()).expect_err(text);
             assert!(error.contains(reason), "{text}: {error}");
         }
@@ -129,10 +134,7 @@ mod tests {
     fn a_document_that_is_too_large_is_neither_written_nor_read() {
         let large = BTreeMap::from([("text", "x".repeat(MAX_BYTES))]);
         let refused = encode("/x", &large).expect_err("too large").to_string();
-        assert!(
-            refused.contains("/x is not written") && refused.contains("the limit is 262144"),
-            "{refused}"
-        );
+        assert!(refused.contains("cannot write /x") && refused.contains("the limit is 262144"), "{refused}");
         let text = serde_json::to_vec(&large).expect("JSON");
         assert!(decode::<Value>(&text).expect_err("too large").contains("the limit is 262144"));
         let fits = BTreeMap::from([("text", "x".repeat(WARN_BYTES + 1))]);

@@ -1,4 +1,4 @@
-//! What can go wrong between Streamkeeper and what it keeps in ZooKeeper.
+//! Errors of reading and writing Streamkeeper's data in ZooKeeper.
 
 /// This crate's result.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -17,7 +17,7 @@ pub enum Error {
         reason: String,
     },
     /// A document that must not be written.
-    #[error("{scope} is not written: {reason}")]
+    #[error("cannot write {scope}: {reason}")]
     InvalidDocument {
         /// The document.
         scope: String,
@@ -29,7 +29,8 @@ pub enum Error {
     InvalidSchema(String),
     /// Somebody else wrote first.
     #[error(
-        "{scope} was changed by somebody else: it is at revision {found}, not {expected}; look at it and try again"
+        "{scope} was modified concurrently: it is at revision {found}, not {expected}; review it and \
+         retry"
     )]
     Conflict {
         /// The document.
@@ -43,7 +44,7 @@ pub enum Error {
     #[error("{0}")]
     NotFound(String),
     /// Others wrote the same document all the time.
-    #[error("{scope} is not written: others have written it between each of {attempts} looks and writes")]
+    #[error("cannot update {scope}: all {attempts} attempts conflicted with concurrent writes; retry")]
     Contended {
         /// The document.
         scope: String,
@@ -54,7 +55,7 @@ pub enum Error {
     #[error("ZooKeeper: {0}{todo}", todo = login(.0))]
     ZooKeeper(#[from] streamkeeper_zookeeper::Error),
     /// A document that this build cannot read.
-    #[error("{path} cannot be read: {reason}")]
+    #[error("cannot read {path}: {reason}")]
     UnreadableDocument {
         /// Its znode.
         path: String,
@@ -62,7 +63,7 @@ pub enum Error {
         reason: String,
     },
     /// Somebody else leads by now, so nothing was written.
-    #[error("{operation}: epoch {epoch} has ended, another JobManager leads; nothing was written")]
+    #[error("{operation}: epoch {epoch} has ended and another JobManager is the leader; nothing was written")]
     Deposed {
         /// What was to be written.
         operation: String,
@@ -71,7 +72,8 @@ pub enum Error {
     },
     /// It was sent, and whether it happened could not be found out in time.
     #[error(
-        "{operation}: whether it was written is unknown after {} ms without ZooKeeper; ask again, and until then neither commit, abort nor delete anything",
+        "{operation}: the outcome of the write is unknown after {} ms without a ZooKeeper \
+         connection; retry, and until then do not commit, abort or delete anything",
         .waited.as_millis()
     )]
     Unresolved {
@@ -81,13 +83,13 @@ pub enum Error {
         waited: std::time::Duration,
     },
     /// The znode has another version than the writer has seen.
-    #[error("{path} was changed by somebody else; read it again")]
+    #[error("{path} was modified concurrently; read it again")]
     Changed {
         /// Its path.
         path: String,
     },
     /// A job with the same id, but another spec.
-    #[error("job {job} is there with another spec; give the new one an id of its own")]
+    #[error("job {job} already exists with a different spec; use another id for the new job")]
     JobExists {
         /// Its id.
         job: String,
@@ -107,7 +109,7 @@ pub enum Error {
         job: String,
     },
     /// A checkpoint that is older than the one that the pointer names.
-    #[error("job {job}: checkpoint {new} is not newer than checkpoint {latest}, which is the latest")]
+    #[error("job {job}: checkpoint {new} is not newer than the latest checkpoint, {latest}")]
     CheckpointGoesBack {
         /// The job's id.
         job: String,
@@ -117,7 +119,7 @@ pub enum Error {
         new: u64,
     },
     /// There is an object of that name.
-    #[error("{database}.{object} exists; drop it first, or replace it")]
+    #[error("{database}.{object} already exists; drop it first, or replace it")]
     ObjectExists {
         /// The database.
         database: String,
@@ -125,7 +127,7 @@ pub enum Error {
         object: String,
     },
     /// There are as many as there may be.
-    #[error("there are {limit} {what}, more are not kept; remove some")]
+    #[error("the limit of {limit} {what} is reached; remove some")]
     TooMany {
         /// Of what.
         what: &'static str,
@@ -133,7 +135,7 @@ pub enum Error {
         limit: usize,
     },
     /// What was followed cannot be followed any more.
-    #[error("{what} cannot be followed any more: {reason}")]
+    #[error("cannot watch {what} any longer: {reason}")]
     WatchEnded {
         /// What.
         what: String,
@@ -149,8 +151,8 @@ pub enum Error {
 fn login(error: &streamkeeper_zookeeper::Error) -> &'static str {
     match error {
         streamkeeper_zookeeper::Error::NoAuth { .. } => {
-            ": set high-availability.zookeeper.client.digest to the cluster's login, as file:PATH; that of `standalone` is the file \
-             zookeeper-login in its data directory"
+            ": set high-availability.zookeeper.client.digest to the cluster's credentials, as \
+             file:PATH; for `standalone` they are in the file zookeeper-login in its data directory"
         }
         streamkeeper_zookeeper::Error::Multi { source, .. } => login(source),
         _ => "",

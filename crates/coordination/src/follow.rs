@@ -1,8 +1,9 @@
-//! Follows a subtree of znodes, and shows what it holds.
+//! Watches a subtree of znodes, and maintains a view of its content.
 //!
-//! Invariant: what a [`Followed`] shows was in ZooKeeper at one moment, unless changes come faster than they can be read: a session
-//! is told of a change before it can read it, so a round of reads during which nothing was told is such a moment. The last state is
-//! always shown: after each connection, and after a queue that overflowed, everything is read again.
+//! Invariants: a [`Followed`] view is a consistent snapshot of ZooKeeper, unless changes arrive faster than
+//! they can be read. A session is notified of a change before it can read it, so a round of reads with no
+//! notification in between is such a snapshot. The view always converges to the latest state, because
+//! everything is read again after each reconnect and after a queue overflow.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -15,25 +16,26 @@ use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 
-/// Znodes of one subtree; more are not followed.
+/// Maximum number of znodes in a watched subtree.
 const MAX_ZNODES: usize = 100_000;
 
-/// So many rounds of reads with changes between them; then what was read is shown, since the changes do not end.
+/// Maximum number of read rounds that are interrupted by changes. After that, the view is published as read,
+/// since the changes do not stop.
 const MAX_ROUNDS: usize = 20;
 
-/// Znodes that are asked for at once.
+/// Number of znodes that are requested at once.
 const BATCH: usize = 256;
 
-/// Pause before a read is tried again.
+/// Delay before a failed read is retried.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// What is made of a subtree, a znode at a time.
+/// A view of a subtree that is updated one znode at a time.
 pub(crate) trait Fold: Clone + Send + Sync + 'static {
     /// Takes what the znode at `path`, below the root and without a leading `/`, holds; `None` when it is gone.
     fn observe(&mut self, path: &str, found: Option<(&[u8], &Stat)>);
 }
 
-/// What a subtree holds, as it changes. It is followed in the background until this is dropped; clones share that.
+/// A continuously updated view of a subtree. It is watched in the background until the last clone is dropped.
 #[derive(Debug)]
 pub struct Followed<T> {
     shown: watch::Receiver<Arc<T>>,
@@ -73,7 +75,12 @@ impl<T> Followed<T> {
             Ok(()) => Ok(self.now()),
             Err(_) => Err(Error::WatchEnded {
                 what: self.task.what.clone(),
-                reason: self.task.ended.get().cloned().unwrap_or_else(|| "its task is gone".into()),
+                reason: self
+                    .task
+                    .ended
+                    .get()
+                    .cloned()
+                    .unwrap_or_else(|| "its background task has ended".into()),
             }),
         }
     }
@@ -153,7 +160,7 @@ impl<T: Fold> Follower<T> {
                     shown.send_replace(Arc::new(self.fold.clone()));
                 }
                 Err(Error::ZooKeeper(error)) if error.is_transient() => {
-                    tracing::debug!("{} cannot be read: {error}", self.root);
+                    tracing::debug!("cannot read {}: {error}", self.root);
                     tokio::time::sleep(RETRY).await;
                 }
                 Err(error) => return Err(error),
@@ -227,7 +234,7 @@ impl<T: Fold> Follower<T> {
 
     fn check(&self, znodes: usize) -> Result<()> {
         if znodes > MAX_ZNODES {
-            return Err(Error::TooMany { what: "znodes to follow", limit: MAX_ZNODES });
+            return Err(Error::TooMany { what: "watched znodes", limit: MAX_ZNODES });
         }
         Ok(())
     }

@@ -1,9 +1,11 @@
-//! Writes that only the leader of an epoch gets through: each is a transaction that begins with a check of `leader/epoch`.
+//! Fenced writes, which only the leader of an epoch can complete: each is a transaction that starts with a
+//! version check of `leader/epoch`.
 //!
-//! Invariant: once there is another leader, no write of this one happens. A write that was told to be done is, one that was
-//! told to have failed is not; where neither can be found out in time, [`Error::Unresolved`] says so. An answer that was lost is
-//! looked up by `sync`, read and compare ([`judge`], pure); what was not done is sent once more at the same versions, so that the first
-//! sending cannot happen after it.
+//! Invariants: once there is a new leader, no write of the old one takes effect. A write reported as done has
+//! taken effect, and one reported as failed has not. If the outcome cannot be determined in time, the result
+//! is [`Error::Unresolved`]. After a lost response, the outcome is determined by `sync`, read and compare
+//! ([`judge`], pure). A write that has not taken effect is resent with the same versions, so the first
+//! request cannot take effect after it.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +15,7 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
-/// Pause before ZooKeeper is asked again.
+/// Delay before a ZooKeeper request is retried.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// One write of a guarded transaction.
@@ -35,7 +37,7 @@ impl Write {
     }
 }
 
-/// Whether a transaction has happened.
+/// Whether a transaction whose response was lost has taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     /// It has.
@@ -75,7 +77,7 @@ fn judge(writes: &[Write], found: &[Option<(Vec<u8>, i32)>]) -> Verdict {
     if done { Verdict::Done } else { Verdict::Overwritten }
 }
 
-/// What a leader's writes are guarded by.
+/// The fencing token of a leader's writes: its epoch, and the version of `leader/epoch`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Guard {
     pub(crate) epoch: u64,

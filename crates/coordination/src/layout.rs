@@ -1,6 +1,7 @@
-//! Where things are in ZooKeeper: below `<root>/<cluster-id>`, under the names of Flink's keys.
+//! The znode layout of a cluster, below `<root>/<cluster-id>` as configured by Flink's high-availability
+//! keys.
 //!
-//! Invariant: no other part of Streamkeeper puts a path of this layout together.
+//! Invariant: no other part of Streamkeeper constructs a path of this layout.
 
 use crate::config::Scope;
 use crate::error::{Error, Result};
@@ -168,7 +169,7 @@ pub enum JobPart {
 }
 
 impl JobPart {
-    /// Those of a job that has not ended.
+    /// The documents of a job that has not ended.
     pub const LIVE: [Self; 5] = [Self::Spec, Self::Desired, Self::Assignment, Self::Status, Self::Checkpoint];
 
     /// The name of its znode.
@@ -209,15 +210,15 @@ pub fn check_name(name: &str) -> std::result::Result<(), String> {
         return Err("a name is empty".into());
     }
     if name.len() > 128 {
-        return Err(format!("a name of {} bytes is longer than 128", name.len()));
+        return Err(format!("a name has {} bytes; the limit is 128", name.len()));
     }
     if name == "." || name == ".." {
-        return Err("`.` and `..` are no names".into());
+        return Err("`.` and `..` are not valid names".into());
     }
     // ZooKeeper looks at UTF-16: it takes no half of a pair, and so nothing above U+FFFF.
     let refused = |c: char| c == '/' || c.is_control() || matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
     match name.chars().find(|c| refused(*c)) {
-        Some(c) => Err(format!("{c:?} cannot be in a name")),
+        Some(c) => Err(format!("{c:?} is not allowed in a name")),
         None => Ok(()),
     }
 }

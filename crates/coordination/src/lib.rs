@@ -1,19 +1,20 @@
-//! What Streamkeeper keeps in ZooKeeper. The only crate that names a znode path.
+//! Streamkeeper's cluster metadata in ZooKeeper. This is the only crate that knows znode paths.
 //!
-//! Its futures are awaited on a tokio runtime that has a clock, or by `streamkeeper_zookeeper::block_on`.
+//! Its futures must be awaited on a tokio runtime with the time driver enabled, or with
+//! `streamkeeper_zookeeper::block_on`.
 //!
-//! - [`layout`]: where things are; [`Cluster`]: a session, and one cluster's place
-//! - [`document`]: the text of a znode
-//! - [`election`]: who leads, since which epoch, and the writes that only the leader gets through
-//! - [`membership`]: which TaskManagers are there
-//! - [`jobs`]: what is to run, what runs where, and what has become of it
+//! - [`layout`]: znode paths; [`Cluster`]: a session with one cluster's layout
+//! - [`document`]: the format of a znode's content
+//! - [`election`]: leader election, epochs and fenced writes
+//! - [`membership`]: the registered TaskManagers
+//! - [`jobs`]: job definitions, assignments, status and results
 //! - [`catalog`]: tables and views
-//! - [`alerts`]: which alerts last, and what is still to be told of them
-//! - [`config`]: configuration documents, which jobs read while they run
-//! - [`tree`]: all of it, to be looked at
-//! - `guard`: how a leader's write is fenced, and how an answer that was lost is looked up
-//! - `follow`: how a subtree is followed as it changes
-//! - `trouble`: what somebody has to mend before this process can work with ZooKeeper
+//! - [`alerts`]: active alerts and their pending notifications
+//! - [`config`]: configuration documents, which running jobs read
+//! - [`tree`]: read-only browsing of the cluster's znodes
+//! - `guard`: fencing of a leader's writes, and resolution of lost responses
+//! - `follow`: watching a subtree
+//! - `trouble`: ZooKeeper errors that require an administrator's intervention
 
 pub mod alerts;
 pub mod catalog;

@@ -1,7 +1,8 @@
-//! Which TaskManagers are there: each has an ephemeral document, made anew when its session was lost.
+//! TaskManager membership. Each TaskManager registers an ephemeral znode, and recreates it after its session
+//! expires.
 //!
-//! Invariant: as long as a [`Registration`] is held and ZooKeeper can be reached, the document is there and of the process's own
-//! session. An id is of one process, and never used again.
+//! Invariant: while a [`Registration`] is held and ZooKeeper is reachable, the znode exists and belongs to
+//! the process's own session. An id belongs to one process, and is never reused.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::follow::{Fold, Followed, follow};
 use crate::layout::checked;
 
-/// `taskmanagers/<id>`.
+/// The registration of a TaskManager, stored at `taskmanagers/<id>`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct TaskManagerDocument {
     /// A name with the incarnation in it: a process that is started again has another.
@@ -36,8 +37,8 @@ pub struct TaskManagerDocument {
     pub details: Value,
 }
 
-/// A TaskManager's registration, which is kept up in the background until this is dropped. The document goes with the session, or by
-/// [`Registration::leave`].
+/// A TaskManager's registration, which is maintained in the background until this is dropped. The znode is
+/// removed with the session, or by [`Registration::leave`].
 #[derive(Debug)]
 pub struct Registration {
     cluster: Cluster,
@@ -84,7 +85,7 @@ impl Registration {
     }
 }
 
-/// What to do for a registration.
+/// The next action that a registration requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     /// The document is there.
@@ -141,7 +142,7 @@ impl Cluster {
                         Ok(()) => break cluster.has_succeeded(WHAT),
                         Err(Error::ZooKeeper(ZkError::Closed)) => return,
                         Err(error @ Error::InvalidName { .. }) => {
-                            break tracing::error!("the TaskManager is not registered: {error}");
+                            break tracing::error!("cannot register the TaskManager: {error}");
                         }
                         Err(error) => tokio::time::sleep(cluster.has_failed(WHAT, &error)).await,
                     }
@@ -187,7 +188,7 @@ async fn register(
             Step::Write => zookeeper.set(path, text.clone(), None).await.map(drop),
             Step::Replace => zookeeper.delete(path, None).await,
             Step::Refuse => {
-                let reason = "another process is registered under it".to_owned();
+                let reason = "another process is registered with this id".to_owned();
                 return Err(Error::InvalidName { what: "TaskManager".into(), name: path.into(), reason });
             }
         };
@@ -199,7 +200,7 @@ async fn register(
     }
 }
 
-/// The TaskManagers that are there, by id.
+/// The registered TaskManagers, by id.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct TaskManagers {
     members: BTreeMap<String, Arc<Versioned<TaskManagerDocument>>>,
@@ -249,8 +250,8 @@ impl Fold for TaskManagers {
                 let member = Versioned { value, version: stat.version };
                 self.members.insert(path.to_owned(), Arc::new(member));
             }
-            Ok(value) => tracing::warn!("taskmanagers/{path} is ignored: it says it is {}", value.id),
-            Err(reason) => tracing::warn!("taskmanagers/{path} is ignored: {reason}"),
+            Ok(value) => tracing::warn!("ignoring taskmanagers/{path}: its document has the id {}", value.id),
+            Err(reason) => tracing::warn!("ignoring taskmanagers/{path}: {reason}"),
         }
     }
 }

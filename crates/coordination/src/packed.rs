@@ -1,7 +1,9 @@
-//! A document that is too large for a znode as it is: `{"v":2,"gzip":"…"}`, its text of version 1, compressed, in Base64.
+//! Compresses documents that are too large for a znode. The format is `{"v":2,"gzip":"…"}`: the version 1
+//! text, gzipped and Base64-encoded.
 //!
-//! Invariant: what is packed can be unpacked, and neither needs more than [`MAX_TEXT_BYTES`]. Builds that know version 1 only say which
-//! version they do not know, and leave the document as it is.
+//! Invariant: every compressed document can be decompressed, and neither direction needs more than
+//! [`MAX_TEXT_BYTES`]. Builds that support only version 1 report the unsupported version, and leave the
+//! document untouched.
 
 use std::io::{Read as _, Write as _};
 
@@ -11,10 +13,11 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
-/// Larger texts are refused, in bytes.
+/// Maximum uncompressed size of a document, in bytes.
 pub(crate) const MAX_TEXT_BYTES: usize = 4 << 20;
 
-/// A znode holds this much, in bytes: ZooKeeper takes requests up to 1 MiB, and other documents are written with this one.
+/// Maximum compressed size, in bytes. ZooKeeper accepts requests up to 1 MiB, and other documents are written
+/// in the same request.
 const MAX_PACKED_BYTES: usize = 900 << 10;
 
 const BEGIN: &str = r#"{"v":2,"gzip":""#;
@@ -33,7 +36,8 @@ pub(crate) fn pack(text: &[u8]) -> Result<Vec<u8>, String> {
     let packed = format!("{BEGIN}{}{END}", STANDARD.encode(packed));
     if packed.len() > MAX_PACKED_BYTES {
         return Err(format!(
-            "it has {} bytes, which are {} when they are compressed, and the limit is {MAX_PACKED_BYTES}; make it smaller",
+            "it has {} bytes ({} when they are compressed), and the limit is {MAX_PACKED_BYTES}; \
+             make it smaller",
             text.len(),
             packed.len()
         ));
@@ -51,13 +55,13 @@ pub(crate) fn unpack(document: &[u8]) -> Result<Option<Vec<u8>>, String> {
     if document.len() > MAX_PACKED_BYTES {
         return Err(format!("it has {} bytes, the limit is {MAX_PACKED_BYTES}", document.len()));
     }
-    let damaged = |error: &dyn std::fmt::Display| format!("its compressed text is damaged: {error}");
+    let damaged = |error: &dyn std::fmt::Display| format!("its compressed content is corrupt: {error}");
     let packed = STANDARD.decode(packed).map_err(|e| damaged(&e))?;
     let mut text = Vec::new();
     let limit = MAX_TEXT_BYTES as u64 + 1;
     GzDecoder::new(packed.as_slice()).take(limit).read_to_end(&mut text).map_err(|e| damaged(&e))?;
     if text.len() > MAX_TEXT_BYTES {
-        return Err(format!("its text has more than {MAX_TEXT_BYTES} bytes"));
+        return Err(format!("it has more than {MAX_TEXT_BYTES} bytes when decompressed"));
     }
     Ok(Some(text))
 }
@@ -75,7 +79,7 @@ mod tests {
         assert_eq!(unpack(br#"{"v":1,"a":"b"}"#), Ok(None));
         let mut damaged = packed;
         damaged[400] ^= 1;
-        assert!(unpack(&damaged).expect_err("damaged").contains("is damaged"));
+        assert!(unpack(&damaged).expect_err("damaged").contains("is corrupt"));
         assert!(
             pack(&vec![b'x'; MAX_TEXT_BYTES + 1]).expect_err("too large").contains("the limit is 4194304")
         );

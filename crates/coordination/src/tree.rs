@@ -1,14 +1,14 @@
-//! The cluster's part of ZooKeeper, to be looked at.
+//! Read-only browsing of the cluster's znodes.
 //!
-//! Invariant: nothing outside the cluster is shown, nothing of what is below `secrets`, not the key of the REST API, and no settings of alerts: addresses of receivers may
-//! be as good as passwords.
+//! Invariant: it never exposes znodes outside the cluster, anything below `secrets`, the key of the REST API,
+//! or the alert settings, whose receiver URLs can be as sensitive as passwords.
 
 use streamkeeper_zookeeper::Error as ZkError;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
-/// How many children of a znode are told of.
+/// Maximum number of children that are listed per znode.
 pub const MAX_CHILDREN: usize = 1_000;
 
 /// A znode.
@@ -52,8 +52,8 @@ pub async fn look(cluster: &Cluster, path: &str) -> Result<Znode> {
         || parts.iter().any(|part| part.is_empty() || *part == "." || *part == "..")
         || below.contains('\0')
     {
-        let reason = "it must be a path such as /jobs, below the cluster's own".to_owned();
-        return Err(Error::InvalidName { what: "path of a znode".to_owned(), name: path.to_owned(), reason });
+        let reason = "it must be a path relative to the cluster's root, such as /jobs".to_owned();
+        return Err(Error::InvalidName { what: "znode path".to_owned(), name: path.to_owned(), reason });
     }
     let full = format!("{}{below}", cluster.layout().base());
     let found = async {

@@ -1,7 +1,8 @@
-//! What keeps a process from its work in ZooKeeper until somebody mends it: a missing permission, a refused login, a full disk.
+//! Tracks ZooKeeper errors that block a process until an administrator intervenes: a missing permission,
+//! rejected credentials, or a full disk.
 //!
-//! It is tried again all the same. Meanwhile the log says why once, and whoever asks the process is told as long as it lasts. Of lost
-//! connections the session tells.
+//! The operation is still retried. The cause is logged once, and is reported to callers for as long as it
+//! lasts. Lost connections are reported by the session instead.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,13 +11,13 @@ use std::time::Duration;
 use crate::cluster::Cluster;
 use crate::error::Error;
 
-/// Pause before something is tried again that may succeed at any moment.
+/// Delay before a retry after a transient error.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// The same where somebody has to mend something first.
+/// Delay before a retry after an error that requires intervention.
 const LONG_RETRY: Duration = Duration::from_secs(2);
 
-/// By what could not be done: why.
+/// The current error of each operation that is blocked.
 #[derive(Debug, Default)]
 pub(crate) struct Troubles(Mutex<BTreeMap<&'static str, String>>);
 
@@ -52,7 +53,7 @@ impl Cluster {
         }
         if self.troubles().add(what, error.to_string()) {
             let place = format!("{}{}", self.zookeeper().options().quorum, self.layout().base());
-            tracing::warn!("cannot {what} at {place}: {error}; it is tried again");
+            tracing::warn!("cannot {what} at {place}: {error}; retrying");
         }
         match error {
             Error::ZooKeeper(error) if error.is_transient() => RETRY,
@@ -63,7 +64,7 @@ impl Cluster {
     /// `what` has succeeded.
     pub fn has_succeeded(&self, what: &'static str) {
         if self.troubles().known().remove(what).is_some() {
-            tracing::info!("it is possible again to {what}");
+            tracing::info!("recovered: able to {what} again");
         }
     }
 
@@ -78,7 +79,7 @@ impl Cluster {
 
     /// Makes the cluster if it is not there, and tries until it is.
     pub async fn made(&self) {
-        const WHAT: &str = "make or find the cluster";
+        const WHAT: &str = "create or open the cluster";
         while let Err(error) = self.prepare().await {
             tokio::time::sleep(self.has_failed(WHAT, &error)).await;
         }

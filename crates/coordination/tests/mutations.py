@@ -36,7 +36,7 @@ MUTATIONS = [
     ("a write is found by its text alone", "guard.rs", "*now == version + 1 && text == data", "text == data"),
     ("a write is found by its version alone", "guard.rs", "*now == version + 1 && text == data", "*now == version + 1"),
     ("a checkpoint pointer goes back", "jobs/lead.rs", ".latest().filter(goes_back)", ".latest().filter(|_| false)"),
-    ("the pointer's znode is replaced whatever it holds", "jobs/lead.rs", 'Err(Error::Changed { path }) => tracing::warn!("{path} was changed by a foreign hand"),', 'Err(Error::Changed { .. }) => { let v = self.cluster().zookeeper().get(&path).await?.1.version; cache.checkpoint = Some(Versioned { value: CheckpointPointer::default(), version: v }); }'),
+    ("the pointer's znode is replaced whatever it holds", "jobs/lead.rs", 'Err(Error::Changed { path }) => tracing::warn!("{path} was modified externally"),', 'Err(Error::Changed { .. }) => { let v = self.cluster().zookeeper().get(&path).await?.1.version; cache.checkpoint = Some(Versioned { value: CheckpointPointer::default(), version: v }); }'),
     ("a client's wish is overwritten", "jobs/lead.rs", "text.path == path && text.version.is_some()", "text.path == path && false"),
     ("documents stay when a job ends", "jobs/lead.rs", "writes.extend(live.iter().map(", "writes.extend(live.iter().take(0).map("),
     ("results are kept for ever", "jobs/results.rs", "kept.iter().take(over.min(MAX_REMOVED))", "kept.iter().take(over.min(0))"),

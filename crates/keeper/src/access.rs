@@ -1,4 +1,5 @@
-//! Who may do what: the schemes' rules over lists of permissions, as ZooKeeper's `checkACL` and `fixupACL`.
+//! Authorization: checks and normalizes ACLs by the rules of each scheme, like ZooKeeper's `checkACL` and
+//! `fixupACL`.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -6,10 +7,10 @@ use std::net::IpAddr;
 use crate::acl::{Acl, Acls, Id, OPEN_ACL_UNSAFE};
 use crate::proto::Code;
 
-/// What `auth` stands for in a list may make it longer by no more than this.
+/// Maximum number of bytes by which expanding `auth` entries may grow an ACL.
 const MAX_PROVED_BYTES: usize = 1 << 20;
 
-/// The rules' settings.
+/// The settings for ACL checks.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
     /// Nothing is checked (`skipACL`).
@@ -149,7 +150,8 @@ pub fn ip_identity(address: IpAddr) -> Id {
     }
 }
 
-/// An address as Apache reads it in lists: IPv4 with leading zeros as well, IPv6 without IPv4's notation in it.
+/// An IP address as Apache ZooKeeper parses it in ACLs: IPv4 may have leading zeros, and IPv6 may not contain
+/// IPv4 notation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Address {
     value: u128,

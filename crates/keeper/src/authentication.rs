@@ -1,4 +1,4 @@
-//! How clients prove who they are, and whether they must.
+//! Client authentication: the available schemes, and whether authentication is required.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::acl::Id;
 use crate::config::Secret;
 use crate::proto::Code;
 
-/// The settings.
+/// The server's client authentication settings.
 #[derive(Debug, Clone, Default)]
 pub struct Authentication {
     /// `super:<hash>`: who proves to be this is above all permissions (`DigestAuthenticationProvider.superDigest`).
@@ -112,7 +112,7 @@ pub enum DigestAlgorithm {
 }
 
 impl DigestAlgorithm {
-    /// Their names.
+    /// The names of the supported algorithms.
     pub const NAMES: &str = "SHA1, SHA-224, SHA-256, SHA-384, SHA-512, SHA-512/224, SHA-512/256, MD5";
 
     /// The algorithm that Java's `MessageDigest` knows by this name.

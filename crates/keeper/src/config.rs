@@ -1,10 +1,11 @@
-//! The server's configuration: `zoo.cfg` with the keys of the ZooKeeper 3.9 administrator's guide.
+//! The server's configuration: `zoo.cfg`, with the keys of the ZooKeeper 3.9 administrator's guide.
 //!
-//! A key may be written with or without `zookeeper.` before it. Keys that have no effect here, and keys that nobody knows, give a
-//! [`Warning`]; a value that makes no sense is a [`ConfigError`], with its file and line.
+//! A key may be written with or without the `zookeeper.` prefix. Unknown keys, and keys that have no effect
+//! here, produce a [`Warning`]. An invalid value is a [`ConfigError`], with its file and line.
 //!
-//! Parts: [`properties`] (the file's syntax), `declared` (keys with kinds and defaults), `idle` (keys without effect), `settings` (values by
-//! key), `read` and `security` (keys to types), [`jaas`] (users of SASL), `listen` (addresses).
+//! Submodules: [`properties`] (file syntax), `declared` (keys with types and defaults), `idle` (ignored
+//! keys), `settings` (raw values by key), `read` and `security` (conversion to typed values), [`jaas`] (SASL
+//! users), `listen` (addresses).
 
 mod declared;
 mod dynamic;
@@ -101,7 +102,7 @@ pub struct Config {
     pub written: BTreeMap<String, String>,
 }
 
-/// What one client or all may take.
+/// Resource limits, per client and in total.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// Connections from one address (`maxClientCnxns`); `None`: any number.
@@ -124,7 +125,7 @@ pub struct Limits {
     pub request_throttle: Option<u32>,
 }
 
-/// Tokens that new sessions need: Apache's "BLUE" throttle.
+/// The token bucket that throttles new sessions: Apache ZooKeeper's "BLUE" throttle.
 #[derive(Debug, Clone)]
 pub struct ConnectionThrottle {
     /// `connectionMaxTokens`; `None`: no throttling.
@@ -158,7 +159,7 @@ pub struct Containers {
     pub max_never_used: Option<Duration>,
 }
 
-/// The files.
+/// The settings of the transaction log and snapshots.
 #[derive(Debug, Clone)]
 pub struct Storage {
     /// By how much a log file is extended ahead (`preAllocSize`).
@@ -197,12 +198,13 @@ pub enum FourLetterWords {
 }
 
 impl FourLetterWords {
-    /// All that Apache ZooKeeper knows.
+    /// All four-letter words that Apache ZooKeeper supports.
     pub const KNOWN: &[&str] = &[
         "conf", "cons", "crst", "dirs", "dump", "envi", "gtmk", "hash", "isro", "mntr", "ruok", "srst",
         "srvr", "stat", "stmk", "wchc", "wchp", "wchs",
     ];
-    /// Those that change nothing, and do not list all sessions, watches or connections in detail. Apache's default is `srvr` alone.
+    /// The four-letter words that are read-only and do not list all sessions, watches or connections in
+    /// detail. Apache's default is only `srvr`.
     pub const HARMLESS: &[&str] =
         &["conf", "dirs", "envi", "hash", "isro", "mntr", "ruok", "srvr", "stat", "wchs"];
 

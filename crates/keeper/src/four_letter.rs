@@ -1,6 +1,7 @@
-//! The four-letter commands, in the texts that ZooKeeper's monitoring tools read.
+//! The four-letter commands, in the output format that ZooKeeper's monitoring tools parse.
 //!
-//! A command comes as the first four bytes of a connection, is answered with a text, and the connection closes.
+//! A command is the first four bytes of a connection. The server responds with text and closes the
+//! connection.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::{self, Write};
@@ -17,8 +18,8 @@ use crate::watch::ConnectionId;
 /// The version that clients and tools see: the ZooKeeper release whose protocol this is, and ours.
 pub const VERSION: &str = concat!("3.9.4-streamkeeper-", env!("CARGO_PKG_VERSION"));
 
-/// When the version in Cargo.toml was released, in seconds since 1970, and which one that was. The sources tell it, and neither a clock nor
-/// git: the same sources give the same program.
+/// The version in Cargo.toml and its release time, in seconds since 1970. It comes from the sources, not from
+/// a clock or git, so that builds are reproducible.
 const RELEASED: (&str, i64) = ("0.1.0", 1_797_637_624);
 
 /// [`VERSION`], and when it was built, as ZooKeeper tells it. `SOURCE_DATE_EPOCH`, which packagers set while they build, says it better than
@@ -31,7 +32,7 @@ pub fn full_version() -> &'static str {
     &FULL
 }
 
-/// What a member of an ensemble says that has no leader, and so serves nobody.
+/// The response of an ensemble member that has no leader, and therefore serves no clients.
 pub(crate) const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests";
 
 /// The server's id: 0 if it belongs to no ensemble. The number that its sessions' ids begin with is another then.
@@ -39,7 +40,7 @@ pub(crate) fn server_id(core: &Core) -> i64 {
     core.standing().map_or(0, |standing| standing.id)
 }
 
-/// What the commands tell of the server besides the core.
+/// Information outside the core that the commands report about the server.
 #[derive(Debug, Clone, Default)]
 pub struct ServerInfo {
     /// Port for clients, or -1.

@@ -1,7 +1,7 @@
-//! What `ephemeralOwner` says of a znode, as in ZooKeeper's `EphemeralType`.
+//! Interprets a znode's `ephemeralOwner`, like ZooKeeper's `EphemeralType`.
 //!
-//! With extended types, values whose highest byte is `ff` are no sessions: session ids begin with the server's id, which is then at most
-//! 254.
+//! With extended types, values whose highest byte is `ff` are not session ids. A session id starts with the
+//! server id, which is then at most 254.
 
 /// `ephemeralOwner` of a container.
 pub const CONTAINER: i64 = i64::MIN;

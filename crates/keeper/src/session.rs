@@ -1,8 +1,8 @@
-//! Sessions: who has one, and which have been silent for too long.
+//! Tracks sessions and their expiry.
 //!
-//! Sessions expire by ticks, as in ZooKeeper's `ExpiryQueue`: a session's deadline is rounded up to the next tick, so that a touch moves
-//! it between buckets at most once a tick, and one look at the clock finds all that are due. A session that is closing can do nothing
-//! any more; it is removed when its `closeSession` is applied.
+//! Sessions expire by ticks, as in ZooKeeper's `ExpiryQueue`. A session's deadline is rounded up to the next
+//! tick, so a touch moves it between buckets at most once per tick, and one clock read finds all expired
+//! sessions. A closing session can make no more requests, and is removed when its `closeSession` is applied.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -1,4 +1,4 @@
-//! Dates as text.
+//! Formats dates as text.
 
 /// Year, month from 0, and day of the month, of a day since 1970.
 fn civil(days: i64) -> (i64, i64, i64) {

@@ -1,4 +1,5 @@
-//! TLS for clients, whom their certificates name; and TLS between the servers of an ensemble (`peers`).
+//! TLS for client connections, with authentication by certificate, and TLS between ensemble members
+//! (`peers`).
 
 pub(crate) mod peers;
 #[cfg(test)]
@@ -16,7 +17,7 @@ use streamkeeper_tls::{Error, Names, Settings};
 
 use crate::acl::Id;
 
-/// The settings of connections with clients.
+/// The names of the server's TLS settings for client connections.
 const CLIENTS: Names = Names {
     key_store: "ssl.keyStore.location",
     trust_store: "ssl.trustStore.location",
@@ -27,10 +28,10 @@ const CLIENTS: Names = Names {
     any_host: "ssl.hostnameVerification=false",
 };
 
-/// Those of the AdminServer.
+/// The names of the AdminServer's TLS settings.
 const ADMIN: Names = Names { client_auth: "admin.needClientAuth", ..peers::SERVERS };
 
-/// Those of the endpoint for Prometheus.
+/// The names of the Prometheus endpoint's TLS settings.
 const METRICS: Names = Names {
     key_store: "metricsProvider.ssl.keyStore.location",
     trust_store: "metricsProvider.ssl.trustStore.location",
@@ -41,7 +42,7 @@ const METRICS: Names = Names {
     any_host: "",
 };
 
-/// The server's side of connections, for those that are new: files are read again when they change.
+/// The server's TLS configuration for new connections. Its files are reloaded when they change.
 #[derive(Debug, Clone)]
 pub struct ServerTls(Arc<Renewed<Arc<ServerConfig>>>);
 
@@ -67,7 +68,7 @@ impl ServerTls {
     /// # Errors
     /// As [`Self::of_clients`].
     pub fn of_metrics(settings: &Settings) -> Result<ServerTls, Error> {
-        Self::new("TLS of the endpoint for Prometheus", METRICS, settings)
+        Self::new("TLS of the Prometheus endpoint", METRICS, settings)
     }
 
     fn new(what: &str, names: Names, settings: &Settings) -> Result<ServerTls, Error> {

@@ -1,13 +1,13 @@
-//! Transactions (`zookeeper.jute`, module `txn`): what a write request becomes, what is logged, and what is applied.
+//! Transactions (`zookeeper.jute`, module `txn`): the form in which write requests are logged and applied.
 //!
-//! A transaction is idempotent: it holds results (a sequential znode's full path, a new version), never questions, so that applying
-//! it to a tree that has it already changes nothing.
+//! A transaction is idempotent. It holds results (a sequential znode's full path, a new version), never
+//! conditions, so applying it to a tree that already contains it changes nothing.
 
 use crate::acl::{Acls, read_acls, write_acls};
 use crate::jute::{JuteError, Reader, Result, Write, length_as_int};
 use crate::proto::op;
 
-/// Who wrote a transaction, which one it is, and when.
+/// The session, cxid, zxid and time of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnHeader {
     /// The session that asked for it.

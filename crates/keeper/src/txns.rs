@@ -1,6 +1,7 @@
-//! Transactions in a row, encoded as they are logged.
+//! Batches of consecutive transactions, in their log encoding.
 //!
-//! A batch goes to the log, to other servers and back into the core without being copied: [`Txns`] is cheap to clone and to cut.
+//! A batch goes to the log, to other servers and back into the core without being copied: [`Txns`] is cheap
+//! to clone and to slice.
 
 use std::sync::Arc;
 
@@ -53,7 +54,7 @@ impl Txns {
     }
 
     /// How many there are: never 0.
-    #[expect(clippy::len_without_is_empty, reason = "it never is")]
+    #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.to - self.from
     }

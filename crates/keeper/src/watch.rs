@@ -1,7 +1,8 @@
-//! Watches: which connection wants to know of which znode.
+//! Tracks which connections watch which znodes.
 //!
-//! A connection's watches on a path are one set of bits, so that one change tells it at most once. One-shot watches are cleared when they
-//! fire. ZooKeeper's two tables (data and child watches) are here two bits; what `mntr` and `wchs` count is the data side, as there.
+//! A connection's watches on a path are one bit set, so a change notifies it at most once. One-shot watches
+//! are cleared when they fire. ZooKeeper's two tables (data and child watches) are two bits here. As in
+//! ZooKeeper, `mntr` and `wchs` count the data watches.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

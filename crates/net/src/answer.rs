@@ -1,4 +1,4 @@
-//! A web server's answer, and what it means to whoever has asked.
+//! HTTP responses, and their classification as success, retryable, unauthorized or invalid.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,10 +6,10 @@ use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{HeaderMap, RETRY_AFTER};
 
-/// Of what a server says, so many characters are shown.
+/// Maximum number of characters of a response body that are shown.
 const SHOWN: usize = 300;
 
-/// What to do about an answer.
+/// How a client should handle a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Meaning {
     /// It has been done.
@@ -44,7 +44,7 @@ fn pause(headers: &HeaderMap) -> Option<Duration> {
     httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).ok()
 }
 
-/// A whole answer.
+/// An HTTP response with its complete body.
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub struct Answer {

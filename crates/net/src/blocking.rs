@@ -1,5 +1,5 @@
-//! HTTP for threads that block. Requests are made on threads of their own, which go on when the one that asks has something else to do: so a
-//! connection can be used by whoever comes next, and everything here can be called from any thread.
+//! A blocking HTTP client. Requests run on a background runtime that keeps running between calls, so
+//! connections can be reused by any caller, and the client can be used from any thread.
 
 use std::fmt;
 use std::future::Future;
@@ -29,7 +29,7 @@ fn runtime() -> io::Result<&'static Runtime> {
             .thread_name("http-client")
             .enable_all()
             .build();
-        made.map_err(|error| format!("the threads for requests cannot be started: {error}"))
+        made.map_err(|error| format!("cannot start the HTTP client's threads: {error}"))
     });
     made.as_ref().map_err(|error| io::Error::other(error.clone()))
 }
@@ -57,7 +57,7 @@ pub fn spawn<T: Send + 'static>(
     Ok(runtime()?.spawn(request))
 }
 
-/// A client for threads that block. Clones share their connections.
+/// A blocking HTTP client. Clones share their connection pool.
 #[derive(Debug, Clone)]
 pub struct Client {
     shared: Arc<client::Client<Body>>,
@@ -100,16 +100,16 @@ impl Client {
         let time = self.time;
         let asked = begin(async move {
             tokio::time::timeout(time, request).await.unwrap_or_else(|_| {
-                let reason = format!("no answer within {} s", time.as_secs_f32());
+                let reason = format!("no response within {} s", time.as_secs_f32());
                 Err(Unanswered::silent(io::Error::new(ErrorKind::TimedOut, reason)))
             })
         });
         let answered = asked.map_err(Unanswered::unsent)?.recv();
-        answered.unwrap_or_else(|_| Err(Unanswered::silent(io::Error::other("the request was given up"))))
+        answered.unwrap_or_else(|_| Err(Unanswered::silent(io::Error::other("the request was aborted"))))
     }
 }
 
-/// A server that answers below a URL, and who one is there.
+/// A blocking client for one base URL, with its credentials.
 #[derive(Clone)]
 pub struct Server {
     client: Client,
@@ -238,7 +238,7 @@ mod tests {
         let (url, _answering) = server(&["HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n01234567890", ""]);
         let ask = |time| client(time).ask(Request::get(&url).body(Body::empty()).expect("a request"));
         let long = ask(Duration::from_secs(20)).expect_err("it is too long");
-        assert!(!long.may_pass() && long.to_string().contains("more than 10 bytes"), "{long}");
+        assert!(!long.may_pass() && long.to_string().contains("larger than 10 bytes"), "{long}");
         let late = ask(Duration::from_millis(200)).expect_err("it is too late");
         assert!(late.may_pass() && late.is_sent && late.reason.kind() == ErrorKind::TimedOut, "{late}");
     }

@@ -1,13 +1,13 @@
-//! Certificates in TLS: whom to trust, and what to show. As rustls judges and shows them, but with version 1 of X.509 as well, which
-//! `openssl x509 -req` makes by default and Java accepts.
+//! TLS certificate verification and presentation. It follows rustls, but also accepts X.509 version 1, which
+//! `openssl x509 -req` generates by default and Java accepts.
 //!
-//! Invariant: a certificate of version 1 is judged by all the rules that hold for one of version 3 without extensions. So it can sign
-//! no other certificate, unless it is an authority that was configured.
+//! Invariant: a version 1 certificate is verified by all the rules for a version 3 certificate without
+//! extensions. It therefore cannot sign other certificates, unless it is a configured CA.
 //!
-//! - `verifiers`: whom to trust
-//! - [`hosts`]: the names on a certificate
-//! - `first_version`: version 1 as version 3 would put it
-//! - [`der`]: a reader of their encoding
+//! - `verifiers`: certificate verifiers
+//! - [`hosts`]: the host names in a certificate
+//! - `first_version`: conversion of version 1 certificates to version 3
+//! - [`der`]: a DER reader
 
 pub mod der;
 mod first_version;
@@ -28,7 +28,7 @@ use rustls::{Error, InconsistentKeys, RootCertStore};
 
 pub use verifiers::{HostCheck, Trust, any_server, clients, servers};
 
-/// Where systems keep the certificates that everybody trusts.
+/// The paths of the system CA bundle on common systems.
 const SYSTEM: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
@@ -44,7 +44,7 @@ pub fn of_system() -> Option<PathBuf> {
 /// When there is no such file, or it is malformed.
 pub fn trusted(file: Option<&Path>) -> io::Result<RootCertStore> {
     let file = file.map(Path::to_owned).or_else(of_system).ok_or_else(|| {
-        io::Error::new(io::ErrorKind::NotFound, "this system has no certificates that it trusts")
+        io::Error::new(io::ErrorKind::NotFound, "no trusted CA certificates were found on this system")
     })?;
     let wrong = |error: &dyn std::fmt::Display| {
         io::Error::new(io::ErrorKind::InvalidData, format!("certificates in {}: {error}", file.display()))

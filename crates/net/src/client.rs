@@ -1,7 +1,7 @@
-//! HTTP to servers that are asked often: connections are kept and used again.
+//! An asynchronous HTTP client with connection pooling.
 //!
-//! Invariant: a request is sent twice only if nothing of it has reached the server. A connection on which nothing happens for a while fails,
-//! so that nobody waits for ever for an answer on it.
+//! Invariants: a request is resent only if no part of it reached the server. An inactive connection times
+//! out, so no caller waits forever for a response.
 
 use std::error::Error;
 use std::fmt;
@@ -29,13 +29,13 @@ use crate::certificates::trusted;
 use crate::http::Held;
 use crate::proxy::Proxy;
 
-/// More connections than these are closed when they are not used any more.
+/// Maximum number of idle connections in the pool. Further ones are closed.
 const MAX_KEPT: usize = 32;
 
-/// What TLS is spoken with, for a new connection: files may have been renewed.
+/// Returns the TLS configuration for a new connection, so that renewed certificate files take effect.
 pub type Tls = Arc<dyn Fn() -> io::Result<Arc<ClientConfig>> + Send + Sync>;
 
-/// What a client is made with.
+/// The timeouts, TLS configuration and proxy of a client.
 #[derive(Clone)]
 pub struct ClientSettings {
     /// How long to wait for a connection.
@@ -72,7 +72,7 @@ pub async fn whole(answer: Response<Incoming>, max_bytes: usize) -> Result<Answe
         let reason = match error.downcast::<hyper::Error>() {
             Ok(error) => described(*error),
             Err(error) if error.is::<LengthLimitError>() => {
-                let reason = format!("the answer has more than {max_bytes} bytes");
+                let reason = format!("the response is larger than {max_bytes} bytes");
                 io::Error::new(ErrorKind::InvalidData, reason)
             }
             Err(error) => io::Error::other(error),
@@ -99,14 +99,14 @@ fn config(authorities: Option<&Path>) -> io::Result<Arc<ClientConfig>> {
     Ok(Arc::new(config.with_root_certificates(trusted(authorities)?).with_no_client_auth()))
 }
 
-/// Sends requests, over `http` and `https`, as their URLs say. It has to be used in a runtime that goes on.
+/// An HTTP and HTTPS client with a connection pool. It must be used on a runtime that keeps running.
 pub struct Client<B> {
     settings: ClientSettings,
     /// By scheme, host and port.
     kept: Mutex<Vec<(String, SendRequest<B>)>>,
 }
 
-/// A request without an answer.
+/// The error of a request that got no response.
 #[derive(Debug)]
 pub struct Unanswered {
     /// Whether some of it may have reached the server.
@@ -295,7 +295,8 @@ impl Target {
     }
 
     fn of(uri: &Uri) -> io::Result<Self> {
-        let wrong = || io::Error::new(ErrorKind::InvalidInput, format!("`{uri}` is no URL of a web server"));
+        let wrong =
+            || io::Error::new(ErrorKind::InvalidInput, format!("`{uri}` is not a valid HTTP or HTTPS URL"));
         let is_secure = uri.scheme() == Some(&Scheme::HTTPS);
         if !is_secure && uri.scheme() != Some(&Scheme::HTTP) {
             return Err(wrong());

@@ -1,4 +1,4 @@
-//! Texts in forms, as browsers send them.
+//! URL encoding of form values (`application/x-www-form-urlencoded`).
 
 /// As in `application/x-www-form-urlencoded`.
 pub fn encoded(text: &str) -> String {

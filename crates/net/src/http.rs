@@ -1,8 +1,9 @@
-//! HTTP over connections, within TLS if that is wanted: so many at once and no more. Who keeps the server waiting gives way to those who come
-//! (`places`), and has only so much time for a request. Connections on which nothing happens can be let go.
+//! Serves HTTP connections, optionally over TLS, with a connection limit. When the server is full, slow
+//! clients are evicted in favor of new ones (`places`). Each request has a time limit, and idle connections
+//! can be closed.
 //!
-//! Invariant: who closes the side that he sends on, as `nc` does at the end of its input, is answered all the same. Who speaks without TLS to
-//! a port that needs it is told so.
+//! Invariants: a client that half-closes its connection, as `nc` does at the end of its input, still gets its
+//! response. A client that sends plaintext to a TLS-only port gets an error that says so.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -37,19 +38,19 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::places::{Number, Places};
 
-/// The first byte of a connection that speaks TLS.
+/// The first byte of a TLS connection.
 const HANDSHAKE: u8 = 22;
 
-/// How long it may take until a client has said what it speaks, and as long again until TLS is agreed on.
+/// Timeout for a client's first bytes, and again for the TLS handshake.
 const GREETING: Duration = Duration::from_secs(10);
 
-/// How long the head of a request may take from its first byte on.
+/// Timeout for a request's headers, from their first byte.
 const HEAD: Duration = Duration::from_secs(10);
 
-/// How often the server looks for heads that take longer.
+/// How often the server checks for expired header timeouts.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What connections may take.
+/// The connection limit and the timeouts of an HTTP server.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// Connections at once.
@@ -62,7 +63,7 @@ pub struct Limits {
     pub always: &'static [&'static str],
 }
 
-/// TLS on a port.
+/// The TLS configuration of a port.
 #[derive(Clone)]
 pub struct Secured {
     /// Gives what a new connection is to use: keys may have been renewed.
@@ -77,7 +78,8 @@ impl std::fmt::Debug for Secured {
     }
 }
 
-/// The certificate by which a client is known. It is with each of its requests, once the handshake has verified it.
+/// A client's certificate. Once the handshake has verified it, it is attached to each of the client's
+/// requests.
 #[derive(Debug, Clone)]
 pub struct ClientCertificate(pub CertificateDer<'static>);
 
@@ -137,7 +139,7 @@ async fn converse(
     answer(stream, peer, None, router, limits, seat).await;
 }
 
-/// The places of a server, and how those who have one are told to leave.
+/// A server's connection slots, and the channels through which connections are evicted.
 struct Room {
     places: Mutex<(Places, HashMap<Number, oneshot::Sender<()>>)>,
 }
@@ -173,7 +175,7 @@ impl Room {
     }
 }
 
-/// A connection's place.
+/// A connection's permit to use one of the server's slots.
 struct Seat {
     room: Arc<Room>,
     number: Number,
@@ -195,7 +197,7 @@ impl Drop for Seat {
     }
 }
 
-/// A request's body, which has to be there in time.
+/// A request body with a timeout.
 struct InTime {
     body: Incoming,
     seat: Arc<Seat>,
@@ -214,7 +216,7 @@ impl hyper::body::Body for InTime {
         if frame.is_pending()
             && self.limit.as_mut().is_some_and(|limit| limit.as_mut().poll(context).is_ready())
         {
-            return Poll::Ready(Some(Err("the body of the request has taken too long".into())));
+            return Poll::Ready(Some(Err("timed out reading the request body".into())));
         }
         if matches!(frame, Poll::Ready(None)) || self.body.is_end_stream() {
             self.seat.note(|places, number, _| places.works(number));
@@ -316,7 +318,7 @@ async fn answer(
     }
 }
 
-/// A connection that fails when nothing happens on it.
+/// A connection that fails after an idle timeout.
 pub(crate) struct Held {
     stream: TcpStream,
     /// How long that may be, and when it has been so long.

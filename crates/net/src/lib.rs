@@ -1,14 +1,14 @@
-//! What the servers of Streamkeeper have in common, the keeper's and the cluster's, and its clients of HTTP.
+//! Networking that Streamkeeper's servers (the keeper and the cluster) share, and its HTTP clients.
 //!
-//! - [`http`]: connections that speak it; `places`: how many of them there are, and who gives way (pure)
-//! - [`client`]: connections to a server that is asked often; [`blocking`]: the same for threads without a runtime
-//! - [`transfer`]: bodies that are too large for memory
-//! - [`answer`]: what a server's answer means: to try again, or not
-//! - [`form`]: texts as browsers send them
-//! - [`proxy`]: what may be on the way to a server
-//! - [`stream`]: a connection of a client that blocks, plain or with TLS
-//! - [`pages`]: web pages of others, which may not use a visitor's browser to reach a server
-//! - [`certificates`]: whom to trust in TLS, and what to show
+//! - [`http`]: serving HTTP connections; `places`: the connection limit and eviction (pure)
+//! - [`client`]: an HTTP client with connection pooling; [`blocking`]: the same for threads without a runtime
+//! - [`transfer`]: streaming bodies that are too large for memory
+//! - [`answer`]: responses, and whether to retry
+//! - [`form`]: URL encoding of form values
+//! - [`proxy`]: HTTP proxies
+//! - [`stream`]: blocking plaintext or TLS connections
+//! - [`pages`]: protection against cross-origin requests from browsers
+//! - [`certificates`]: TLS certificate verification and presentation
 
 pub mod answer;
 pub mod blocking;

@@ -1,9 +1,10 @@
-//! Web pages that a server does not answer: a browser lets any page that its user visits send requests to any address, also to one that
-//! only this machine reaches.
+//! Rejects cross-origin browser requests (CSRF and DNS rebinding). A browser lets any page send requests to
+//! any address, including one that only this machine can reach.
 //!
-//! A browser marks such requests by `Sec-Fetch-Site` and `Origin`, which no page can change. One way is left: a page's own name may
-//! suddenly mean this machine (DNS rebinding), and then it is the `Host` that gives it away. Programs send none of this but `Host`, and by
-//! a name that means their server. Where a proxy is in between, its requests are taken if the browser vouches for them.
+//! Browsers mark such requests with `Sec-Fetch-Site` and `Origin`, which a page cannot change. With DNS
+//! rebinding, a page's own host name resolves to this machine, which the `Host` header reveals. Other clients
+//! send only `Host`, with a name of the server. Requests through a proxy are accepted if the browser's
+//! headers confirm their origin.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -11,13 +12,13 @@ use std::net::{IpAddr, SocketAddr};
 use axum::extract::ConnectInfo;
 use axum::http::{Extensions, HeaderMap, Method, header};
 
-/// Names that nobody can have in the public DNS; besides these, names without a dot.
+/// Domains that cannot be registered in the public DNS. Names without a dot cannot be either.
 const PRIVATE_DOMAINS: [&str; 5] = ["localhost", "local", "internal", "home.arpa", "test"];
 
-/// Names that this machine gives to addresses.
+/// The file with this machine's static host names.
 const HOSTS: &str = "/etc/hosts";
 
-/// Whose pages may ask a server.
+/// Decides which browser origins and host names may send requests to a server.
 #[derive(Debug, Clone, Default)]
 pub struct Pages {
     names: BTreeSet<String>,
@@ -56,8 +57,9 @@ impl Pages {
             && !self.is_known(split(host).0, in_hosts)
         {
             return Some(format!(
-                "`{host}` is no name of this server, and could be one that a web page has given to it. Ask localhost, or \
-                 the address; a proxy on this machine has to name one of them as Host."
+                "`{host}` is not a known name of this server, and could be a DNS rebinding attack. \
+                 Use localhost or the IP address; a proxy on this machine must send one of them as \
+                 Host."
             ));
         }
         match site {
@@ -69,17 +71,15 @@ impl Pages {
             {
                 None
             }
-            Some(site) => {
-                Some(format!("A web page of another server may not ask this one (Sec-Fetch-Site: {site})."))
-            }
+            Some(site) => Some(format!("Cross-origin requests are not allowed (Sec-Fetch-Site: {site}).")),
             None => {
                 let origin = header(header::ORIGIN.as_str())?;
                 let own = [host, header("x-forwarded-host")].into_iter().flatten();
                 let is_own = own.into_iter().any(|host| self.is_same(origin, host));
                 (!is_own).then(|| {
                     format!(
-                        "A web page of another server may not ask this one (Origin: {origin}). If this is its own page, \
-                         behind a proxy, the proxy must pass the Host on."
+                        "Cross-origin requests are not allowed (Origin: {origin}). If this is the \
+                         server's own page behind a proxy, the proxy must forward the Host header."
                     )
                 })
             }

@@ -1,14 +1,16 @@
-//! Who has a place among the connections of a server, and who gives way when there is none: pure.
+//! The connection limit of a server: admission, and which connection is evicted when the server is full. It
+//! is pure.
 //!
-//! Invariants: whoever is being worked for keeps his place. Of the others, who are silent, send slowly or take an answer slowly, the address that
-//! has most of them gives way first, with the connection that has made the server wait for the longest time. So a client that opens many
-//! connections takes places from itself, and a new one always finds one unless all are being worked for.
+//! Invariants: a connection whose request is being processed is never evicted. Among the others (idle,
+//! sending slowly or reading slowly), the address with the most such connections loses the one that has kept
+//! the server waiting longest. A client that opens many connections therefore evicts its own, and a new
+//! connection is always admitted unless all are being processed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// The number of a connection.
+/// The id of a connection.
 pub(crate) type Number = u64;
 
 #[derive(Debug)]
@@ -22,7 +24,7 @@ struct Place {
     is_asked: bool,
 }
 
-/// The places of a server.
+/// The connection slots of a server.
 #[derive(Debug)]
 pub(crate) struct Places {
     limit: usize,
@@ -32,7 +34,7 @@ pub(crate) struct Places {
     taken: BTreeMap<Number, Place>,
 }
 
-/// What becomes of somebody who comes.
+/// The result of admitting a connection, including the connection to evict, if any.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Entered {
     pub(crate) number: Number,

@@ -1,4 +1,4 @@
-//! The proxy that `HTTP_PROXY` and its like name, through which servers are reached that are not in `NO_PROXY`.
+//! Connects through the proxy in `HTTP_PROXY` and related variables, except for hosts in `NO_PROXY`.
 
 use std::io::{self, ErrorKind};
 
@@ -8,14 +8,14 @@ use hyper::Uri;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// The first that is set counts, for `http` and `https` alike.
+/// The proxy variables. The first that is set applies to both `http` and `https`.
 const VARIABLES: [&str; 6] =
     ["ALL_PROXY", "all_proxy", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"];
 
-/// How long the answer to CONNECT may be, in bytes.
+/// Maximum size of the response to CONNECT, in bytes.
 const MAX_ANSWER: usize = 16 << 10;
 
-/// A proxy that knows CONNECT.
+/// An HTTP proxy that supports CONNECT.
 #[derive(Clone)]
 pub struct Proxy {
     host: String,
@@ -74,7 +74,7 @@ impl Proxy {
         let mut answer = Vec::new();
         while !answer.ends_with(b"\r\n\r\n") {
             if answer.len() > MAX_ANSWER {
-                return Err(failed(&"its answer is too long"));
+                return Err(failed(&"its response is too long"));
             }
             answer.push(stream.read_u8().await.map_err(|error| match error.kind() {
                 ErrorKind::UnexpectedEof => failed(&"it has closed the connection"),
@@ -83,7 +83,11 @@ impl Proxy {
         }
         let answer = String::from_utf8_lossy(&answer);
         let status = answer.lines().next().and_then(|line| line.split_once(' ')).map_or("", |(_, rest)| rest);
-        if status.starts_with('2') { Ok(stream) } else { Err(failed(&format_args!("it answers {status}"))) }
+        if status.starts_with('2') {
+            Ok(stream)
+        } else {
+            Err(failed(&format_args!("it responded with {status}")))
+        }
     }
 }
 
@@ -148,7 +152,7 @@ mod tests {
             stream.read_to_string(&mut said).await.expect("text");
             assert_eq!(said, "hello");
             let refused = proxy.connect("far:81").await.expect_err("refused");
-            assert!(refused.to_string().ends_with("it answers 403 Forbidden"), "{refused}");
+            assert!(refused.to_string().ends_with("it responded with 403 Forbidden"), "{refused}");
             answering.await.expect("it has ended");
         });
     }

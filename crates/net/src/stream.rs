@@ -1,4 +1,4 @@
-//! Connections of clients that block: plain, or with TLS.
+//! Blocking client connections, plaintext or TLS.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -9,7 +9,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use socket2::{SockRef, TcpKeepalive};
 
-/// What is sent and received, in secret or not.
+/// A blocking plaintext or TLS connection.
 #[allow(missing_docs)]
 pub enum Stream {
     Plain(TcpStream),
@@ -21,7 +21,7 @@ pub enum Stream {
 /// # Errors
 /// When none does.
 pub fn connect(place: impl ToSocketAddrs, patience: Duration) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(ErrorKind::NotFound, "the host name resolves to no address");
     for address in place.to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, patience) {
             Ok(stream) => {

@@ -1,4 +1,5 @@
-//! Bodies that are too large for memory, for threads that block: one is written while it is sent, or read while it comes.
+//! Streams HTTP bodies that are too large for memory, for blocking callers. A body is written while it is
+//! sent, or read while it arrives.
 
 use std::convert::Infallible;
 use std::io::{self, Read, Write};
@@ -15,10 +16,10 @@ use hyper::header::{EXPECT, HeaderValue};
 use hyper::{Request, StatusCode};
 use tokio::sync::mpsc;
 
-/// Pieces that wait to be sent, or to be read.
+/// Maximum number of chunks that are queued for sending or reading.
 const PIECES: usize = 4;
 
-/// A server that does not say whether it wants a body gets it after so long.
+/// How long to wait for `100 Continue` before the body is sent anyway.
 const CONTINUE: Duration = Duration::from_secs(1);
 
 /// Gives a request a body: whatever another thread writes. The server can refuse the request before it gets any of that.
@@ -36,7 +37,8 @@ pub fn written(mut request: Request<()>) -> (Request<Body>, Writer) {
     (request, Writer { wanted: Some(wanted), pieces })
 }
 
-/// Takes a body. It ends when this is dropped, and fails when nobody wants the rest.
+/// Writes a request body. The body ends when this is dropped, and writes fail if the rest is no longer
+/// wanted.
 pub struct Writer {
     wanted: Option<blocking::Receiver<()>>,
     pieces: mpsc::Sender<Bytes>,
@@ -72,7 +74,7 @@ impl hyper::body::Body for Written {
     }
 }
 
-/// An answer's body, as it comes.
+/// Reads a response body as it arrives.
 pub struct Reader {
     pieces: mpsc::Receiver<io::Result<Bytes>>,
     piece: Bytes,

@@ -1,11 +1,11 @@
-//! Keys of elliptic curves as Java keeps them: without the public half, which ring wants to see next to the private one.
+//! Completes elliptic-curve private keys from Java key stores, which omit the public key that ring requires.
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::der::{Der, dotted, tag};
 
 const EC_PUBLIC_KEY: &str = "1.2.840.10045.2.1";
-/// The tag of the public half in RFC 5915's `ECPrivateKey`.
+/// The tag of the public key in RFC 5915's `ECPrivateKey`.
 const PUBLIC_HALF: u8 = 0xa1;
 
 /// The key with the public half that stands in its certificate; the key as it is if it has one, or is of another kind.

@@ -1,4 +1,5 @@
-//! Java's own key stores. The format is that of OpenJDK's `sun.security.provider.JavaKeyStore` and `KeyProtector`.
+//! Reads Java key stores (JKS). The format is that of OpenJDK's `sun.security.provider.JavaKeyStore` and
+//! `KeyProtector`.
 
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sha1::{Digest, Sha1};
@@ -6,8 +7,8 @@ use sha1::{Digest, Sha1};
 use super::der::{Der, dotted, tag};
 use super::store::Contents;
 
-const DAMAGED: &str = "the key store ends too early or is damaged";
-const WRONG_PASSWORD: &str = "the password is wrong, or the key store is damaged";
+const DAMAGED: &str = "the key store is truncated or corrupt";
+const WRONG_PASSWORD: &str = "the password is wrong, or the key store is corrupt";
 /// What Java mixes into the check sum.
 const WHITENER: &[u8] = b"Mighty Aphrodite";
 const CHECK_BYTES: usize = 20;
@@ -88,9 +89,11 @@ fn unprotect(protected: &[u8], password: &[u8]) -> Result<Vec<u8>, String> {
     let mut info = Der(protected).sequence().ok_or(DAMAGED)?;
     let algorithm = info.sequence().and_then(|mut algorithm| algorithm.expect(tag::OID)).ok_or(DAMAGED)?;
     if dotted(algorithm.content).as_deref() != Some("1.3.6.1.4.1.42.2.17.1.1") {
-        return Err("the key is protected in another way than JKS does; convert the store with: keytool -importkeystore -srckeystore <old> \
-                    -destkeystore <new> -deststoretype PKCS12"
-            .to_owned());
+        return Err(
+            "the key uses a protection algorithm other than that of JKS; convert the store with: keytool \
+         -importkeystore -srckeystore <old> -destkeystore <new> -deststoretype PKCS12"
+                .to_owned(),
+        );
     }
     let data = info.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
     let (salt, rest) = data.split_at_checked(CHECK_BYTES).ok_or(DAMAGED)?;
@@ -106,7 +109,7 @@ fn unprotect(protected: &[u8], password: &[u8]) -> Result<Vec<u8>, String> {
     match sum[..] == *check {
         true => Ok(key),
         false => {
-            Err("the key has another password than the store; give both the same with: keytool -keypasswd"
+            Err("the key's password differs from the store's; make them the same with: keytool -keypasswd"
                 .to_owned())
         }
     }

@@ -1,12 +1,13 @@
-//! TLS as servers are configured with it: the keeper by ZooKeeper's settings, a cluster by Flink's.
+//! Builds TLS configurations from server settings: ZooKeeper's for the keeper, and Flink's for a cluster.
 //!
-//! Each side of a connection is made from [`Settings`]. Whoever sets them up gives the [`Names`] of his settings, so that errors name what a
-//! user has written.
+//! Each side of a connection is built from [`Settings`]. The caller supplies the [`Names`] of its
+//! configuration keys, so that errors refer to the keys that the user wrote.
 //!
-//! - `store`: keys and certificates from PEM, from Java's key stores (`jks`) and from PKCS #12 (`pkcs12`), with the encryption of the latter
-//!   (`pbe`); `ec` completes keys
-//! - `trust`: whom to trust, by the settings; [`certificates`] judges by it; [`subject`]: whom a certificate is for
-//! - [`renewed`]: what is made of files, and made anew when they change
+//! - `store`: keys and certificates from PEM, Java key stores (`jks`) and PKCS #12 (`pkcs12`), with
+//!   password-based encryption (`pbe`); `ec` completes EC keys
+//! - `trust`: the trust configuration; [`certificates`] verifies against it; [`subject`]: a certificate's
+//!   subject name
+//! - [`renewed`]: reloading files when they change
 
 mod ec;
 mod jks;
@@ -62,7 +63,7 @@ pub enum Error {
     Settings(String),
 }
 
-/// Whether clients show a certificate.
+/// Whether clients must present a certificate (mutual TLS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClientAuth {
     /// They are not asked.
@@ -74,7 +75,7 @@ pub enum ClientAuth {
     Need,
 }
 
-/// Keys, certificates and choices of one kind of connections.
+/// The keys, certificates and TLS options for one kind of connection.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     /// What a process shows of itself.
@@ -119,7 +120,7 @@ impl Settings {
     }
 }
 
-/// What the settings are called where they are written.
+/// The configuration key of each TLS setting, for error messages.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs)]
 pub struct Names {
@@ -193,7 +194,7 @@ fn own(
     certificates::own(chain, key, provider).map(Some).map_err(|error| Error::Content {
         what: names.key_store,
         path: store.location.clone(),
-        problem: format!("its key and its first certificate do not go together: {error}"),
+        problem: format!("its private key does not match its first certificate: {error}"),
     })
 }
 
@@ -220,13 +221,13 @@ fn cipher_suites(names: Names, wanted: &[String]) -> Result<Vec<SupportedCipherS
     }
     let named = |name: &String| all.iter().find(|suite| java_name(suite.suite()) == *name).copied();
     for name in wanted.iter().filter(|name| named(name).is_none()) {
-        tracing::warn!(suite = name, "{} names a suite that there is not", names.cipher_suites);
+        tracing::warn!(suite = name, "{} lists an unsupported cipher suite", names.cipher_suites);
     }
     let suites: Vec<_> = wanted.iter().filter_map(named).collect();
     if suites.is_empty() {
         let all: Vec<String> = all.iter().map(|suite| java_name(suite.suite())).collect();
         return Err(Error::Settings(format!(
-            "{} names none that is available; allowed: {}",
+            "{} lists no supported cipher suite; allowed: {}",
             names.cipher_suites,
             all.join(", ")
         )));
@@ -251,7 +252,7 @@ fn revoked(names: Names, settings: &Settings) -> Result<Vec<CertificateRevocatio
     let wrong = |problem: String| Error::Content { what, path: path.clone(), problem };
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
     match lists.map_err(|error| wrong(format!("malformed PEM: {error}")))? {
-        lists if lists.is_empty() => Err(wrong("there is no PEM section X509 CRL in it".into())),
+        lists if lists.is_empty() => Err(wrong("it has no PEM section X509 CRL".into())),
         lists => Ok(lists),
     }
 }

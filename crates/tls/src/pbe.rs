@@ -1,4 +1,5 @@
-//! Encryption by password: PKCS #5's PBES2 (RFC 8018) and PKCS #12's own (RFC 7292, appendix B and C), as Java and OpenSSL use them.
+//! Password-based encryption: PKCS #5's PBES2 (RFC 8018) and the PKCS #12 schemes (RFC 7292, appendices B and
+//! C), as Java and OpenSSL use them.
 
 use std::num::NonZeroU32;
 
@@ -10,9 +11,9 @@ use sha2::{Sha256, Sha384, Sha512};
 
 use super::der::{Der, dotted, tag};
 
-const DAMAGED: &str = "an encrypted part is damaged";
-const WRONG_PASSWORD: &str = "the password is wrong, or the file is damaged";
-/// More rounds than this are taken for damage, rather than computed for minutes.
+const DAMAGED: &str = "an encrypted section is corrupt";
+const WRONG_PASSWORD: &str = "the password is wrong, or the file is corrupt";
+/// Maximum iteration count. A higher one is treated as corruption, instead of being computed for minutes.
 const MOST_ROUNDS: u32 = 10_000_000;
 
 /// Decrypts a key in PKCS #8 (`EncryptedPrivateKeyInfo`).
@@ -36,7 +37,8 @@ pub(super) fn decrypt(mut algorithm: Der, password: &str, data: &[u8]) -> Result
         "1.2.840.113549.1.12.1.5" => pkcs12_rc2(parameters, password, 16, data),
         "1.2.840.113549.1.12.1.6" => pkcs12_rc2(parameters, password, 5, data),
         _ => Err(format!(
-            "its encryption {oid} is not known here; convert it with: openssl pkcs12 -in <old> -out <new>.pem -nodes, and use the PEM file"
+            "its encryption algorithm {oid} is not supported; convert it with: openssl pkcs12 -in \
+             <old> -out <new>.pem -nodes, and use the PEM file"
         )),
     }
 }
@@ -54,7 +56,7 @@ fn pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, St
     let mut cipher = parameters.sequence().ok_or(DAMAGED)?;
     let function = oid(&mut derivation).ok_or(DAMAGED)?;
     if function != "1.2.840.113549.1.5.12" {
-        return Err(format!("its key derivation {function} is not known here; PBKDF2 is"));
+        return Err(format!("its key derivation function {function} is not supported; only PBKDF2 is"));
     }
     let mut derivation = derivation.sequence().ok_or(DAMAGED)?;
     let salt = derivation.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
@@ -66,7 +68,9 @@ fn pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, St
         Some("1.2.840.113549.2.9") => pbkdf2::PBKDF2_HMAC_SHA256,
         Some("1.2.840.113549.2.10") => pbkdf2::PBKDF2_HMAC_SHA384,
         Some("1.2.840.113549.2.11") => pbkdf2::PBKDF2_HMAC_SHA512,
-        Some(other) => return Err(format!("its hash {other} is not known here; SHA-1 and SHA-2 are")),
+        Some(other) => {
+            return Err(format!("its hash algorithm {other} is not supported; only SHA-1 and SHA-2 are"));
+        }
     };
     let name = oid(&mut cipher).ok_or(DAMAGED)?;
     let iv = cipher.expect(tag::OCTET_STRING).ok_or(DAMAGED)?.content;
@@ -80,7 +84,7 @@ fn pbes2(mut parameters: Der, password: &str, data: &[u8]) -> Result<Vec<u8>, St
         "2.16.840.1.101.3.4.1.22" => cbc::<aes::Aes192>(&derive(24), iv, data),
         "2.16.840.1.101.3.4.1.42" => cbc::<aes::Aes256>(&derive(32), iv, data),
         "1.2.840.113549.3.7" => cbc::<des::TdesEde3>(&derive(24), iv, data),
-        _ => Err(format!("its cipher {name} is not known here; AES and triple DES in CBC mode are")),
+        _ => Err(format!("its cipher {name} is not supported; only AES and triple DES in CBC mode are")),
     }
 }
 
@@ -164,7 +168,7 @@ pub(super) fn verify(mut mac: Der, password: &str, content: &[u8]) -> Result<(),
         "2.16.840.1.101.3.4.2.1" => (hmac::HMAC_SHA256, derive::<Sha256>(3, password, salt, rounds, 64, 32)),
         "2.16.840.1.101.3.4.2.2" => (hmac::HMAC_SHA384, derive::<Sha384>(3, password, salt, rounds, 128, 48)),
         "2.16.840.1.101.3.4.2.3" => (hmac::HMAC_SHA512, derive::<Sha512>(3, password, salt, rounds, 128, 64)),
-        _ => return Err(format!("its check sum {hash} is not known here; those of SHA-1 and SHA-2 are")),
+        _ => return Err(format!("its MAC algorithm {hash} is not supported; only SHA-1 and SHA-2 are")),
     };
     hmac::verify(&hmac::Key::new(algorithm, &key), content, sum).map_err(|_| WRONG_PASSWORD.to_owned())
 }

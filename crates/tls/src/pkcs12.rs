@@ -6,7 +6,7 @@ use super::der::{Der, dotted, tag};
 use super::pbe;
 use super::store::Contents;
 
-const DAMAGED: &str = "the file is not PKCS #12, or is damaged";
+const DAMAGED: &str = "the file is not PKCS #12, or is corrupt";
 
 /// A key or certificate with the identifier that ties the two together.
 type Identified = (Option<Vec<u8>>, Vec<u8>);
@@ -50,7 +50,7 @@ fn encrypted(mut info: Der, password: &str) -> Result<Vec<u8>, String> {
     let kind = info.expect(tag::OID).and_then(|oid| dotted(oid.content)).ok_or(DAMAGED)?;
     if kind != "1.2.840.113549.1.7.6" {
         return Err(format!(
-            "a part of the type {kind} is not known here; write the file anew with keytool or openssl"
+            "the content type {kind} is not supported; rewrite the file with keytool or openssl"
         ));
     }
     let mut parts = || {

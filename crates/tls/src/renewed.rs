@@ -1,18 +1,20 @@
-//! What is made of files, and made anew when they change, while the server that uses it goes on.
+//! Reloads a value that is built from files, such as a TLS configuration, when the files change while the
+//! server runs.
 //!
-//! Invariant: files that do not do change nothing. What was made before counts on, and the log says why, once for each reason.
+//! Invariant: invalid files change nothing. The previous value stays in use, and each distinct error is
+//! logged once.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Files are looked at no more often.
+/// Minimum interval between checks of the files.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// When a file was changed and how long it is; `None`: it is not there.
+/// A file's modification time and size, or `None` if it does not exist.
 type Mark = Option<(SystemTime, u64)>;
 
-/// See the module's page.
+/// A value that is built from files, and rebuilt when they change.
 pub struct Renewed<T> {
     /// What it is, for the log.
     what: String,
@@ -71,13 +73,16 @@ impl<T: Clone> Renewed<T> {
         }
         match (self.read)() {
             Ok(value) => {
-                tracing::info!("{}: the files have changed, and count from now on", self.what);
+                tracing::info!("{}: the files have changed, and were reloaded", self.what);
                 (state.value, state.marks, state.told) = (value, marks, None);
             }
             // A file may be half written: it is read again.
             Err(reason) if state.told.as_ref() == Some(&reason) => {}
             Err(reason) => {
-                tracing::warn!("{}: the files have changed, and the old ones count on: {reason}", self.what);
+                tracing::warn!(
+                    "{}: cannot reload the changed files, keeping the old ones: {reason}",
+                    self.what
+                );
                 state.told = Some(reason);
             }
         }

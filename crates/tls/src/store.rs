@@ -1,4 +1,4 @@
-//! Keys and certificates from files: PEM, Java key stores, PKCS #12.
+//! Loads keys and certificates from PEM files, Java key stores and PKCS #12 files.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use streamkeeper_text::to_utf8;
 use super::der::Der;
 use super::{Error, ec, jks, pbe, pkcs12};
 
-/// Text that no log shows.
+/// A string that is redacted in logs.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Secret(pub String);
 
@@ -81,9 +81,9 @@ pub(super) fn key_pair(what: &'static str, store: &Store) -> Result<KeyPair, Err
     let first = read(what, store)?.keys.into_iter().next();
     let of_key =
         || Store { location: store.key.as_ref().unwrap_or(&store.location).clone(), ..Store::default() };
-    let (key, chain) = first.ok_or_else(|| content(what, &of_key(), "there is no private key in it"))?;
+    let (key, chain) = first.ok_or_else(|| content(what, &of_key(), "it contains no private key"))?;
     match chain.is_empty() {
-        true => Err(wrong("there is no certificate in it for its private key")),
+        true => Err(wrong("it contains no certificate for its private key")),
         false => Ok(KeyPair { key: ec::completed(key, chain.first()), chain }),
     }
 }
@@ -95,7 +95,7 @@ pub(super) fn certificates(what: &'static str, store: &Store) -> Result<Vec<Cert
     // Java trusts the certificates of keys as well.
     certificates.extend(contents.keys.into_iter().flat_map(|(_, chain)| chain));
     match certificates.is_empty() {
-        true => Err(content(what, store, "there is no certificate in it")),
+        true => Err(content(what, store, "it contains no certificate")),
         false => Ok(certificates),
     }
 }
@@ -164,7 +164,7 @@ fn pem(bytes: &[u8], password: &str) -> Result<Contents, String> {
         keys.extend(encrypted_key(bytes, password)?);
     }
     if keys.is_empty() && certificates.is_empty() {
-        return Err("neither a PEM section CERTIFICATE nor one with a PRIVATE KEY is in it".to_owned());
+        return Err("it has neither a CERTIFICATE nor a PRIVATE KEY PEM section".to_owned());
     }
     Ok(match keys.into_iter().next() {
         Some(key) => Contents { keys: vec![(key, certificates)], certificates: Vec::new() },

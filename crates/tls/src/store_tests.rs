@@ -1,4 +1,4 @@
-//! Key stores that keytool and OpenSSL have written (`tests/data/tls/make.sh`).
+//! Tests with key stores written by keytool and OpenSSL (`tests/data/tls/make.sh`).
 
 use std::path::Path;
 
@@ -90,11 +90,11 @@ fn what_is_wrong_with_a_store_is_said() {
     }
     let directory = tempfile::tempdir().unwrap();
     for (text, problem) in [
-        ("", "neither a PEM section"),
+        ("", "neither a CERTIFICATE nor"),
         ("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", "no private key"),
         (
             "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
-            "no certificate in it for its private key",
+            "no certificate for its private key",
         ),
         ("-----BEGIN PRIVATE KEY-----\nAAAA\n", "malformed PEM"),
         ("-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n", "openssl pkcs8 -topk8"),

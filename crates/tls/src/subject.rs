@@ -1,4 +1,4 @@
-//! Whom a certificate is for, written as Java's `X500Principal.getName()` writes it (RFC 2253).
+//! Formats a certificate's subject like Java's `X500Principal.getName()` (RFC 2253).
 
 use std::fmt::Write;
 

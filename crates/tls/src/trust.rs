@@ -1,4 +1,4 @@
-//! Whom to trust, by the settings: [`certificates`] judges by it.
+//! Builds the trust configuration from the settings. [`certificates`] verifies peers against it.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ fn trust(
         trust.add(certificate).map_err(|error| super::Error::Content {
             what: names.trust_store,
             path: settings.trust_store.as_ref().map(|store| store.location.clone()).unwrap_or_default(),
-            problem: format!("a certificate cannot be read: {error}"),
+            problem: format!("cannot parse a certificate: {error}"),
         })?;
     }
     let fingerprint = settings.fingerprint.as_ref().map(|text| text.replace(':', "").to_ascii_lowercase());
@@ -46,7 +46,7 @@ pub(super) fn clients(
 ) -> Result<Arc<dyn ClientCertVerifier>, super::Error> {
     let store = settings.trust_store.as_ref().ok_or_else(|| {
         super::Error::Settings(format!(
-            "{} is not set: others' certificates are judged by it; {}=none asks for none",
+            "{} is not set: it is needed to verify peer certificates; set {}=none to request none",
             names.trust_store, names.client_auth
         ))
     })?;

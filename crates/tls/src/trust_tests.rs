@@ -1,4 +1,4 @@
-//! What is revoked, and what is pinned, in handshakes in memory.
+//! Tests certificate revocation and pinning with in-memory handshakes.
 
 use std::path::Path;
 

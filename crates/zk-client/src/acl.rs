@@ -1,4 +1,4 @@
-//! Access control lists as data: who ([`Id`]) may do what ([`perms`]).
+//! Access control list types: identities ([`Id`]) and their permissions ([`perms`]).
 
 use std::sync::{Arc, LazyLock};
 
@@ -57,7 +57,7 @@ pub struct Acl {
     pub id: Id,
 }
 
-/// A list of permissions, shared by the znodes that have it.
+/// An access control list, shared by all znodes that have it.
 pub type Acls = Arc<[Acl]>;
 
 /// `world:anyone` may do everything: ZooKeeper's `OPEN_ACL_UNSAFE`.

@@ -6,11 +6,11 @@
 
 use std::borrow::Cow;
 
-/// Why bytes are not a record.
+/// Why bytes cannot be decoded as a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JuteError {
     /// The frame ends inside of a field.
-    #[error("the record ends after {at} bytes, inside of a field of {wanted} bytes")]
+    #[error("the record is truncated at offset {at}, in a field of {wanted} bytes")]
     Truncated {
         /// Offset of the field in the frame.
         at: usize,

@@ -1,4 +1,4 @@
-//! Which strings name a znode, as in ZooKeeper's `PathUtils.validatePath`.
+//! Validates znode paths, like ZooKeeper's `PathUtils.validatePath`.
 
 /// Whether `path` names a znode: absolute, no empty, `.` or `..` component, no trailing slash, no control characters and none of the
 /// code points that Java's UTF-16 keeps for surrogates (so none beyond U+FFFF), private use or specials.

@@ -1,8 +1,8 @@
-//! SASL DIGEST-MD5 (RFC 2831) as Java speaks it: authentication only (`qop=auth`), with one [`Service`] for clients and another one for the
-//! servers of an ensemble.
+//! SASL DIGEST-MD5 (RFC 2831) as Java implements it: authentication only (`qop=auth`), with one [`Service`]
+//! for clients and another for the servers of an ensemble.
 //!
-//! Two exchanges: the client begins with nothing and gets a challenge; it answers with a hash of its password, and gets a hash in turn
-//! that shows that the server knows the password as well.
+//! There are two round trips. The client sends an empty token and gets a challenge. It responds with a hash
+//! of its password, and gets back a hash that proves that the server knows the password too.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use crate::config::Secret;
 
 /// The realm, which is the name of the server as well.
 pub const REALM: &str = "zk-sasl-md5";
-/// What clients ask to use: the service, and the name of the server.
+/// The `digest-uri` that clients request: the service and the server name.
 pub const DIGEST_URI: &str = "zookeeper/zk-sasl-md5";
 
-/// What somebody proves who they are for.
+/// The realm and `digest-uri` of a service that a peer authenticates to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Service {
     /// The realm, which is the name of the server as well.
@@ -25,27 +25,27 @@ pub struct Service {
 }
 
 impl Service {
-    /// What clients ask for.
+    /// The service for client connections.
     pub const CLIENTS: Service = Service { realm: REALM, uri: DIGEST_URI };
-    /// What the servers of an ensemble ask each other for.
+    /// The service for connections between ensemble members.
     pub const QUORUM: Service =
         Service { realm: "zk-quorum-sasl-md5", uri: "zookeeper-quorum/zk-quorum-sasl-md5" };
 }
 
-/// Why a client has not proved who it is, or a server not that it knows the password.
+/// Why the authentication of a client or a server failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SaslError {
     /// A side speaks after it is done, or a client checks what it has not asked for.
-    #[error("a SASL token came out of turn: each connection has one exchange, of two tokens each way")]
+    #[error("unexpected SASL token: each connection has one exchange, with two tokens in each direction")]
     OutOfTurn,
     /// The token cannot be read.
-    #[error("a SASL token cannot be read: {0}")]
+    #[error("malformed SASL token: {0}")]
     Malformed(&'static str),
     /// Something is missing from the token.
     #[error("a SASL token has no `{0}`")]
     Missing(&'static str),
     /// Something in the token is not what it must be.
-    #[error("a SASL token says {key}=`{value}`, which is not what was offered")]
+    #[error("a SASL token has {key}=`{value}`, which was not offered")]
     Mismatch {
         /// What is wrong.
         key: &'static str,
@@ -57,7 +57,7 @@ pub enum SaslError {
     Refused(String),
 }
 
-/// What the server answers.
+/// The server's response in a SASL exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// The token for the client.
@@ -158,7 +158,7 @@ fn verify(
     Ok(Answer { token: format!("rspauth={}", exchange.response("")).into_bytes(), user: Some(user) })
 }
 
-/// The client's side: the shell's, and that of a server towards another one.
+/// The client's side of an exchange, used by the shell and by a server that connects to another server.
 #[derive(Debug, Clone)]
 pub struct SaslClient {
     service: Service,
@@ -221,7 +221,7 @@ impl SaslClient {
     }
 }
 
-/// What both sides hash.
+/// The inputs that both sides hash.
 struct Exchange<'a> {
     user: &'a str,
     realm: &'a str,
@@ -305,7 +305,7 @@ impl Directives {
                 key.push(byte.into());
             }
             if bytes.next() != Some(b'=') {
-                return Err(SaslError::Malformed("a word without a value"));
+                return Err(SaslError::Malformed("a directive has no value"));
             }
             while bytes.next_if(|byte| is_blank(*byte)).is_some() {}
             let mut value = Vec::new();
@@ -315,7 +315,7 @@ impl Directives {
                         Some(b'"') => break,
                         Some(b'\\') => value.extend(bytes.next()),
                         Some(byte) => value.push(byte),
-                        None => return Err(SaslError::Malformed("a quotation does not end")),
+                        None => return Err(SaslError::Malformed("unterminated quoted string")),
                     }
                 }
             } else {
@@ -323,16 +323,16 @@ impl Directives {
                     value.push(byte);
                 }
                 if value.is_empty() {
-                    return Err(SaslError::Malformed("a word without a value"));
+                    return Err(SaslError::Malformed("a directive has no value"));
                 }
             }
             while bytes.next_if(|byte| is_blank(*byte)).is_some() {}
             if bytes.peek().is_some_and(|byte| *byte != b',') {
-                return Err(SaslError::Malformed("something follows a value that is no comma"));
+                return Err(SaslError::Malformed("expected a comma after a value"));
             }
             let key = key.trim().to_ascii_lowercase();
             if directives.insert(key, value).is_some() {
-                return Err(SaslError::Malformed("a word comes twice"));
+                return Err(SaslError::Malformed("duplicate directive"));
             }
         }
     }
@@ -470,9 +470,9 @@ mod tests {
             ("username=\"bob\",", "", Err(SaslError::Missing("username"))),
             ("username=\"bob\"", "username=\"joe\"", Err(SaslError::Refused("joe".to_owned()))),
             ("username=\"bob\"", "username=\"eve\"", Err(SaslError::Refused("eve".to_owned()))),
-            ("qop=auth", "qop=auth,nc=1", Err(SaslError::Malformed("a word comes twice"))),
-            ("qop=auth", "qop=", Err(SaslError::Malformed("a word without a value"))),
-            ("qop=auth", "x=\"", Err(SaslError::Malformed("a quotation does not end"))),
+            ("qop=auth", "qop=auth,nc=1", Err(SaslError::Malformed("duplicate directive"))),
+            ("qop=auth", "qop=", Err(SaslError::Malformed("a directive has no value"))),
+            ("qop=auth", "x=\"", Err(SaslError::Malformed("unterminated quoted string"))),
         ] {
             assert!(good.contains(from), "{from}");
             assert_eq!(run(&good.replacen(from, to, 1)), wanted, "{to}");

@@ -1,7 +1,8 @@
-//! Whether a server that gives no session has lost its data.
+//! Detects whether a server that refuses sessions has lost its data.
 //!
-//! A server refuses clients that have seen later changes than it has, and only closes the connection. So clients of one that has come back
-//! empty try for long, and do not learn why: they have to ask it how far it is.
+//! A server rejects clients that have seen a newer zxid than its own, and merely closes the connection.
+//! Clients of a server that restarted empty would therefore retry for a long time without learning why, so
+//! they query its last zxid.
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -13,10 +14,10 @@ use zookeeper_client::Stat;
 
 use crate::four_letter::four_letter_word_by;
 
-/// How long a server may take to say how far it is.
+/// Timeout for querying a server's last zxid.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A server whose last change is older than one that was seen.
+/// A server whose last zxid is older than one that this client has seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Behind {
     /// `host:port`.
@@ -32,13 +33,14 @@ impl fmt::Display for Behind {
         let Self { server, zxid, seen } = self;
         write!(
             f,
-            "the server at {server} is behind what was seen (its last zxid is {zxid:#x}, not {seen:#x}): it has lost its data, or was given an \
-             older copy. Stop it and give it the data that it had"
+            "the server at {server} is behind this client (its last zxid is {zxid:#x}, but the \
+             client has seen {seen:#x}): it has lost its data, or was restored from an older copy. \
+             Stop it and restore its data"
         )
     }
 }
 
-/// How far servers were seen to be.
+/// The highest zxid seen so far, and the stale server, if one was detected.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     zxid: AtomicI64,

@@ -1,5 +1,5 @@
-//! What can go wrong between this process and ZooKeeper; above all, whether an operation may have happened, and whether it is worth
-//! another try. Everybody who asks ZooKeeper for something goes by [`Error::is_transient`] and [`Error::is_outcome_unknown`].
+//! ZooKeeper client errors, including whether an operation may have taken effect, and whether a retry can
+//! succeed. All callers decide by [`Error::is_transient`] and [`Error::is_outcome_unknown`].
 
 use zookeeper_client as zk;
 
@@ -9,7 +9,9 @@ use crate::behind::Behind;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The connect string is not one.
-    #[error("{quorum:?} is no ZooKeeper connect string: {reason}; write host:port,host:port/chroot")]
+    #[error(
+        "{quorum:?} is not a valid ZooKeeper connect string: {reason}; expected host:port,host:port/chroot"
+    )]
     Quorum {
         /// What was given.
         quorum: String,
@@ -18,8 +20,8 @@ pub enum Error {
     },
     /// No server took the session in time.
     #[error(
-        "no server of {quorum} gave a session within {} ms; see that one is up and reachable, and set zookeeper.client.secure=true if its port \
-         has TLS",
+        "cannot establish a session with any server of {quorum} within {} ms; check that one is \
+         running and reachable, and set zookeeper.client.secure=true if its port uses TLS",
         .waited.as_millis()
     )]
     NoServer {
@@ -41,7 +43,7 @@ pub enum Error {
         path: String,
     },
     /// Somebody else has written the znode since.
-    #[error("{path}: the znode has another version than expected")]
+    #[error("{path}: the znode's version does not match")]
     BadVersion {
         /// Its path.
         path: String,
@@ -53,7 +55,7 @@ pub enum Error {
         path: String,
     },
     /// The znode's ACL does not permit it.
-    #[error("{path}: not permitted by the znode's ACL; give credentials that are")]
+    #[error("{path}: not permitted by the znode's ACL; provide credentials that it permits")]
     NoAuth {
         /// Its path.
         path: String,
@@ -98,7 +100,7 @@ pub enum Error {
     #[error("the session has expired")]
     SessionExpired,
     /// The server does not take the credentials.
-    #[error("authentication failed; check the user's name and password")]
+    #[error("authentication failed; check the user name and password")]
     AuthFailed,
     /// The handle was closed.
     #[error("the ZooKeeper handle is closed")]
@@ -126,13 +128,13 @@ pub enum Error {
         limit: usize,
     },
     /// The server does not know the operation (it is older than 3.6).
-    #[error("{operation}: the server does not know this operation")]
+    #[error("{operation}: the server does not support this operation")]
     Unimplemented {
         /// What was to be done.
         operation: String,
     },
     /// The server does not do it just now, and nothing happened: its disk is full, it has no quorum, or it has too much to do.
-    #[error("{operation}: refused for now, and nothing was written: {reason}")]
+    #[error("{operation}: temporarily rejected, and nothing was written: {reason}")]
     Unavailable {
         /// What was to be done.
         operation: String,
@@ -156,7 +158,7 @@ pub enum Error {
         source: Box<Error>,
     },
     /// The thread for I/O cannot be started.
-    #[error("the thread for ZooKeeper's I/O cannot be started: {reason}")]
+    #[error("cannot start the ZooKeeper I/O thread: {reason}")]
     Runtime {
         /// What the system said.
         reason: String,
@@ -181,10 +183,10 @@ impl Error {
             zk::Error::Unimplemented => Self::Unimplemented { operation },
             // -119: a server without a quorum, and the keeper when its disk is full.
             zk::Error::NotReadOnly => {
-                let reason = "the server takes no writes: its disk is full, or it has no quorum";
+                let reason = "the server is read-only: its disk is full, or it has no quorum";
                 Self::Unavailable { operation, reason }
             }
-            zk::Error::Throttled => Self::Unavailable { operation, reason: "the server has too much to do" },
+            zk::Error::Throttled => Self::Unavailable { operation, reason: "the server is overloaded" },
             zk::Error::UnexpectedErrorCode(-14 | -13) => {
                 Self::Unavailable { operation, reason: "the ensemble is being reconfigured" }
             }

@@ -1,4 +1,4 @@
-//! Four-letter words: what a server tells of itself to anybody, beside the client protocol.
+//! Sends four-letter words, the unauthenticated monitoring commands outside the client protocol.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use streamkeeper_net::stream::{Stream, connect};
 use streamkeeper_zk_client::client::Tls;
 
-/// Answers are read up to here, in bytes.
+/// Maximum size of a response that is read, in bytes.
 const MAX_ANSWER_BYTES: u64 = 256 << 10;
 
 /// The answer to a word such as `srvr` of the server at `host:port`, each step of which may take `patience`. Blocks. A word that is not on the

@@ -1,8 +1,10 @@
-//! Streamkeeper's way to ZooKeeper: sessions that outlive connections, and watches that say when to read again.
+//! Streamkeeper's ZooKeeper client: sessions that survive lost connections, and watches that signal when to
+//! read again.
 //!
-//! A [`ZooKeeper`] is a handle to one session at a quorum. It holds on to the session until the *server* says that it is gone:
-//! a connection that is lost is [`State::Suspended`], and only the server's word makes it [`State::Lost`]. Then, unless the
-//! options say otherwise, a new session begins, with a [`Status::generation`] one higher.
+//! A [`ZooKeeper`] is a handle to one session with a quorum. It keeps the session until the *server* reports
+//! that it has expired: a lost connection is [`State::Suspended`], and only the server's response makes it
+//! [`State::Lost`]. Unless the options disable it, a new session then starts, with the next
+//! [`Status::generation`].
 //!
 //! ```no_run
 //! use streamkeeper_zookeeper::{CreateMode, Options, ZooKeeper, block_on};
@@ -15,21 +17,21 @@
 //! # }
 //! ```
 //!
-//! All I/O happens on one thread per process ([`block_on`] tells more); the futures can be awaited on any runtime.
+//! All I/O runs on one thread per process (see [`block_on`]); the futures can be awaited on any runtime.
 //!
-//! An operation that fails with [`Error::ConnectionLost`] may have happened or not: whoever must know calls
-//! [`ZooKeeper::sync`], reads, and compares. [`Error::Suspended`] says that nothing was sent.
+//! An operation that fails with [`Error::ConnectionLost`] may or may not have taken effect. To find out, call
+//! [`ZooKeeper::sync`], read, and compare. [`Error::Suspended`] means that nothing was sent.
 //!
-//! - `options`: where to connect, and how long to wait for what
-//! - `status`: what a handle knows of its session; what follows from what it learns
-//! - `session`: the handle, and the task that keeps its session
-//! - `metrics`: what is counted
-//! - `operations`, `multi`: what can be asked of ZooKeeper, with the size of a request bounded
-//! - `watch`, `one_shot`: persistent watches, and what stands in for them on servers before 3.6
-//! - `runtime`: the thread for I/O
-//! - `relay`: the way to servers that want TLS, or a login by SASL
-//! - `behind`: why a server that has lost its data gives no session
-//! - `four_letter`: what a server tells of itself beside the protocol; `replicas`: whether servers have the same data
+//! - `options`: the connect string and timeouts
+//! - `status`: the session state machine
+//! - `session`: the handle, and the task that maintains its session
+//! - `metrics`: client metrics
+//! - `operations`, `multi`: ZooKeeper operations, with a bounded request size
+//! - `watch`, `one_shot`: persistent watches, and their emulation on servers before 3.6
+//! - `runtime`: the I/O thread
+//! - `relay`: a local proxy to servers that require TLS or SASL
+//! - `behind`: detection of a server that has lost its data
+//! - `four_letter`: four-letter words; `replicas`: whether servers have the same data
 
 mod behind;
 mod error;

@@ -1,6 +1,6 @@
-//! What a handle counts of its way to ZooKeeper.
+//! Metrics of a ZooKeeper handle.
 //!
-//! Latencies are of the latest [`SAMPLES`] requests, as Flink's histograms are: what was slow an hour ago is gone.
+//! As in Flink's histograms, latencies cover only the latest [`SAMPLES`] requests, so old outliers age out.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use crate::error::Error;
 
-/// Requests whose latencies are kept.
+/// Number of most recent requests whose latencies are retained.
 const SAMPLES: usize = 1_024;
 
-/// What has been counted since the handle was made.
+/// The metrics since the handle was created.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Metrics {
     /// Requests that have ended, well or not. Those that ask for many znodes count once.

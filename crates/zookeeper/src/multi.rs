@@ -1,4 +1,4 @@
-//! Several writes as one: all of them happen, or none.
+//! Multi transactions: several writes that take effect atomically.
 
 use zookeeper_client as zk;
 use zookeeper_client::{CreateMode, Stat};
@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::options::Access;
 use crate::session::ZooKeeper;
 
-/// What an operation needs besides path and data.
+/// Size of an operation in addition to its path and data.
 const OPERATION_OVERHEAD: usize = 128;
 
 /// Writes that happen together, in their order: each sees what those before it did.
@@ -25,7 +25,7 @@ enum Operation {
     Delete { path: String, version: Option<i32> },
 }
 
-/// What came of one operation of a [`Multi`].
+/// The result of one operation of a [`Multi`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The znode had the version.

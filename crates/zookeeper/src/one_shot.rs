@@ -1,6 +1,6 @@
-//! What persistent watches do, done with one-shot watches, for servers before ZooKeeper 3.6: each znode has one watch for its data and
-//! one for its children, and each that fires is set again before its event is passed on. So whoever reads at the event sees all that
-//! happened before.
+//! Emulates persistent watches with one-shot watches, for servers before ZooKeeper 3.6. Each znode has one
+//! data watch and one child watch, and a watch that fires is set again before its event is delivered. A read
+//! after the event therefore sees all earlier changes.
 
 use std::collections::HashMap;
 use std::sync::Weak;
@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::session::Inner;
 use crate::watch::{Ended, Events, WatchEvent, WatchMode};
 
-/// Znodes below one recursive watch.
+/// Maximum number of znodes below one recursive watch.
 const MAX_ZNODES: usize = 50_000;
 
 /// Which watches of a znode are set.

@@ -1,11 +1,11 @@
-//! What can be asked of ZooKeeper. A request that no server would take is refused before it is sent.
+//! ZooKeeper operations. A request that exceeds the server's size limit is rejected before it is sent.
 
 use zookeeper_client::{self as zk, Acl, CreateMode, Stat};
 
 use crate::error::Error;
 use crate::session::ZooKeeper;
 
-/// What a request needs besides path and data: header, version, flags, lengths, one ACL entry.
+/// Size of a request in addition to its path and data: header, version, flags, lengths, and one ACL entry.
 const REQUEST_OVERHEAD: usize = 128;
 
 impl ZooKeeper {
@@ -53,7 +53,7 @@ impl ZooKeeper {
                 let root = client.clone().chroot("/").map_err(|_| Error::Closed)?;
                 root.mkdir(&chroot, &options).await.map_err(|error| failed(&chroot, error))?;
                 tracing::info!(
-                    "{chroot}, which the connect string ends in, was missing or incomplete: it is there now"
+                    "created the chroot {chroot} of the connect string, which was missing or incomplete"
                 );
             }
             if owned == "/" {

@@ -1,4 +1,4 @@
-//! Where to connect, as whom, and how long to wait for what.
+//! Client options: the connect string, credentials and timeouts.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use zookeeper_client as zk;
 use crate::error::Error;
 use crate::relay::{self, Relay};
 
-/// Who may do what with the znodes that a handle creates.
+/// The ACL of the znodes that a handle creates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Access {
     /// Everybody everything (`world:anyone:cdrwa`).
@@ -131,7 +131,7 @@ impl Options {
             };
             let name = host.strip_suffix(port.unwrap_or("")).map(|name| name.trim_end_matches(':'));
             if name.is_none_or(|name| name.is_empty() || name.contains(char::is_whitespace)) {
-                return Err(quorum_error(format!("{host:?} names no host")));
+                return Err(quorum_error(format!("{host:?} has no host name")));
             }
             if port.is_some_and(|port| port.parse::<u16>().is_ok_and(|number| number > 0)) || port.is_none() {
                 continue;
@@ -139,7 +139,7 @@ impl Options {
             return Err(quorum_error(format!("{host:?} has no port between 1 and 65535")));
         }
         if chroot.len() > 1 && (chroot.ends_with('/') || chroot.contains("//")) {
-            return Err(quorum_error(format!("{chroot:?} is no path")));
+            return Err(quorum_error(format!("{chroot:?} is not a valid path")));
         }
         if self.session_timeout < Duration::from_millis(1)
             || self.session_timeout > Duration::from_millis(i32::MAX as u64)

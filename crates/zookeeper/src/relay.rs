@@ -1,11 +1,13 @@
-//! The way of sessions to servers that want TLS, or a login by SASL.
+//! A local proxy that connects sessions to servers that require TLS or SASL authentication.
 //!
-//! The client crate can do neither as it is needed here: its TLS is built on aws-lc, which takes a compiler for C, reads no key stores, and
-//! cannot be given rustls's configuration; and it opens its sockets itself. So it connects to a port of this process on the loopback device.
-//! For each connection the relay goes to the next server, secures that connection, logs in, and then passes on what either side says.
+//! The client crate supports neither as needed here. Its TLS is built on aws-lc, which requires a C compiler,
+//! reads no key stores, and accepts no rustls configuration; and it opens its sockets itself. It therefore
+//! connects to a loopback port of this process. For each connection, the relay connects to the next server,
+//! secures the connection, authenticates, and then forwards traffic in both directions.
 //!
-//! Invariant: nobody else comes through. Who does acts as this process's user, so he has to show a token first that only this process has: the
-//! relay takes it out of the `auth` packet that the crate sends behind the first one. Passwords do not go over the loopback device.
+//! Invariant: no other process can use the relay, since it would act with this process's credentials. A
+//! client must first present a token that only this process knows; the relay takes it from the `auth` packet
+//! that the crate sends after the connect request. Passwords are not sent over loopback.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,23 +32,23 @@ use crate::runtime::{Spawned, spawn};
 /// The scheme of the packet with the token. No server sees it.
 pub(crate) const SCHEME: &str = "streamkeeper-relay";
 
-/// How long the token may take, and a goodbye.
+/// Timeout for receiving the token, and for closing a connection.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Connections that have not shown the token yet: the oldest gives way to one more.
+/// Maximum number of connections that have not presented the token yet. The oldest is evicted for a new one.
 const MAX_STRANGERS: usize = 64;
 
-/// The first packets of a connection are not longer, in bytes.
+/// Maximum size of the first packets of a connection, in bytes.
 const MAX_FIRST: usize = 4 << 10;
 
-/// A port that leads to the servers. Connections that are open outlast it, so that sessions can be closed.
+/// A loopback port that forwards to the servers. Open connections outlive it, so that sessions can be closed.
 pub(crate) struct Relay {
     port: u16,
     way: Arc<Way>,
     _accepting: Spawned,
 }
 
-/// Where connections go, and as whom.
+/// The upstream servers, and the credentials for them.
 struct Way {
     servers: Vec<String>,
     next: AtomicUsize,
@@ -117,7 +119,8 @@ fn patience(options: &Options) -> Duration {
 fn token() -> Result<String, String> {
     let mut bytes = [0; 16];
     let random = ring::rand::SystemRandom::new();
-    ring::rand::SecureRandom::fill(&random, &mut bytes).map_err(|_| "the system gives no random numbers")?;
+    ring::rand::SecureRandom::fill(&random, &mut bytes)
+        .map_err(|_| "the system random number generator failed")?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -180,13 +183,13 @@ impl Way {
             Ok(Ok(reached)) => reached,
             Ok(Err(error)) => return self.failed(format!("{name}: {error}")),
             Err(_) => {
-                return self.failed(format!("{name}: no answer within {} ms", self.patience.as_millis()));
+                return self.failed(format!("{name}: no response within {} ms", self.patience.as_millis()));
             }
         };
         if client.write_all(&answer).await.is_err() {
             return;
         }
-        info!("the connection goes to {name}");
+        info!("relaying the connection to {name}");
         let (mut from_client, mut to_client) = client.split();
         let (mut from_server, mut to_server) = tokio::io::split(server);
         let ended = tokio::select! {
@@ -258,7 +261,7 @@ impl Way {
             let answer = ask(stream, &frame).await?;
             let header = ReplyHeader::read(&mut Reader::new(&answer)).map_err(io::Error::other)?;
             if header.err != 0 {
-                return Ok(Some(format!("the server does not take the digest login `{user}`")));
+                return Ok(Some(format!("the server rejected the digest credentials of `{user}`")));
             }
         }
         Ok(None)
@@ -277,8 +280,8 @@ async fn ask(stream: &mut Box<dyn Stream>, frame: &[u8]) -> io::Result<Vec<u8>> 
 async fn read_frame(stream: &mut (impl AsyncRead + Unpin), limit: usize) -> io::Result<Vec<u8>> {
     let length = stream.read_i32().await?;
     let length = usize::try_from(length).ok().filter(|length| *length <= limit);
-    let length = length
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "this is no packet of ZooKeeper's"))?;
+    let length =
+        length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "invalid ZooKeeper packet"))?;
     let mut frame = vec![0; length];
     stream.read_exact(&mut frame).await?;
     Ok(frame)

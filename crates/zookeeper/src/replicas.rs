@@ -1,8 +1,10 @@
-//! Whether the servers of an ensemble have the same data, by what each answers to `hash`: pure.
+//! Checks whether the servers of an ensemble have the same data, by comparing their responses to `hash`. It
+//! is pure.
 
 use std::collections::HashMap;
 
-/// Of the transactions that several servers told of, how many left the same data everywhere.
+/// The number of transactions whose digests several servers reported, and the number of those whose digests
+/// all match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compared {
     /// Transactions that more than one server told of.

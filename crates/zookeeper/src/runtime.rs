@@ -1,6 +1,6 @@
-//! The one thread on which all of a process's ZooKeeper I/O is done, made when it is first needed.
+//! The single thread that runs all ZooKeeper I/O of a process. It is started on first use.
 //!
-//! Nothing that blocks may run on it.
+//! Blocking code must not run on it.
 
 use std::future::Future;
 use std::sync::OnceLock;
@@ -29,7 +29,7 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Result<Spawned,
     Ok(Spawned(runtime()?.spawn(task).abort_handle()))
 }
 
-/// A task on the thread for I/O; dropping this ends it.
+/// A task on the I/O thread, which is aborted when this is dropped.
 #[derive(Debug)]
 pub struct Spawned(AbortHandle);
 

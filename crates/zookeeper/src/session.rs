@@ -1,6 +1,8 @@
-//! The handle, and the task that keeps its session until the server says that it is gone.
+//! The ZooKeeper handle, and the task that maintains its session until the server reports that it has
+//! expired.
 //!
-//! The task holds no handle: when the last one is dropped, so is the client, which closes the session at the server.
+//! The task holds no handle. When the last handle is dropped, so is the client, which closes the session on
+//! the server.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -19,10 +21,10 @@ use crate::relay::Relay;
 use crate::runtime::runtime;
 use crate::status::{Event, Machine, Next, State, Status};
 
-/// How often servers that give no session are asked why.
+/// How often servers that refuse sessions are checked for lost data.
 const ASK_AGAIN: Duration = Duration::from_secs(4);
 
-/// How many operations of one handle may be on their way; more wait.
+/// Maximum number of operations in flight per handle. Further operations wait.
 const MAX_OPERATIONS: usize = 1024;
 
 /// A handle to one session. Clones share it; when the last is dropped, the session is closed in the background.
@@ -125,7 +127,7 @@ impl ZooKeeper {
             timeout(at_most, ended).await.map(drop).map_err(|_| Error::Closed)
         };
         if on_runtime("close", ended).await.is_err() {
-            warn!("the session was not closed in time; it will expire");
+            warn!("timed out closing the session; it will expire");
         }
     }
 
@@ -177,7 +179,7 @@ impl ZooKeeper {
             match timeout(at_most, run(client)).await {
                 Ok(result) => result,
                 Err(_) => {
-                    let reason = format!("no answer within {} ms", at_most.as_millis());
+                    let reason = format!("no response within {} ms", at_most.as_millis());
                     Err(Error::ConnectionLost { operation: name, reason })
                 }
             }
@@ -251,7 +253,7 @@ impl Inner {
     }
 }
 
-/// The task that keeps the session.
+/// The task that maintains the session.
 struct Keeper {
     inner: Weak<Inner>,
     machine: Machine,
@@ -322,7 +324,7 @@ impl Keeper {
                 *states = Some(watcher);
                 let Some(inner) = self.inner.upgrade() else { return Next::End };
                 if let Some(behind) = inner.seen.begin() {
-                    error!("a new session begins without the data that were there: {behind}");
+                    error!("starting a new session although data was lost: {behind}");
                 }
                 inner.put_client(client);
                 if *inner.closing.borrow() {
@@ -348,7 +350,7 @@ impl Keeper {
                     .and_then(|relay| relay.failure())
                     .map_or_else(String::new, |why| format!(" ({why})"));
                 error!(
-                    "{} refuses the login{why}: start this process again with another one",
+                    "{} rejected the credentials{why}; restart this process with valid ones",
                     options.quorum
                 );
                 self.publish(Event::Refused)
@@ -357,7 +359,7 @@ impl Keeper {
                 let next = self.publish(Event::Unreachable);
                 if self.machine.failures() == 1 {
                     let why = relay.and_then(|relay| relay.failure()).unwrap_or_else(|| error.to_string());
-                    warn!("no server of {} can be reached, trying on: {why}", options.quorum);
+                    warn!("no server of {} can be reached; retrying: {why}", options.quorum);
                 }
                 next
             }

@@ -1,12 +1,13 @@
-//! What a handle knows of its session, and what follows from what it learns: a pure state machine.
+//! The session state of a handle, as a pure state machine.
 //!
-//! Only the server's answer to an attempt to take the session up again ends it. That the client gives up is no such answer.
+//! A session ends only when the server rejects an attempt to resume it. A client-side timeout does not end
+//! it.
 
 use std::time::Duration;
 
 use zookeeper_client::SessionState;
 
-/// Where a session stands.
+/// The state of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     /// There is no connection. The session may go on, and its ephemeral znodes with it. Also before the first session.
@@ -19,7 +20,7 @@ pub enum State {
     Closed,
 }
 
-/// What a handle knows of its session.
+/// The state, generation and id of a handle's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
     /// Where the session stands.
@@ -33,7 +34,7 @@ pub struct Status {
     pub session_id: i64,
 }
 
-/// What a session's keeper learns.
+/// An input of the session state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     /// A server took up the session with this id, new or not.
@@ -50,7 +51,7 @@ pub(crate) enum Event {
     Closing,
 }
 
-/// What a session's keeper does next.
+/// The next action of the session task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Next {
     /// Follow the client's states.
@@ -63,7 +64,7 @@ pub(crate) enum Next {
     End,
 }
 
-/// The state machine.
+/// The session state machine.
 #[derive(Debug)]
 pub(crate) struct Machine {
     status: Status,

@@ -1,9 +1,10 @@
-//! Watches that say when to read: whoever reads after [`WatchEvent::Watching`], and again what [`WatchEvent::Changed`] names, has seen
-//! the last state of everything.
+//! Watches that signal when to read. A reader that reads everything after [`WatchEvent::Watching`], and
+//! rereads each path in a [`WatchEvent::Changed`], always sees the latest state.
 //!
-//! A persistent watch loses what happens while there is no connection, and version 0.11 of the client does not even set it again. So
-//! it is set anew after each reconnect, and the reader is told to read everything again. The same holds where the reader is slower
-//! than the changes: what does not fit into the queue is dropped, and `Watching` follows.
+//! A persistent watch misses changes while there is no connection, and version 0.11 of the client crate does
+//! not set it again. It is therefore set again after each reconnect, and the reader is asked to read
+//! everything again. The same happens if the reader falls behind: events that do not fit into the queue are
+//! dropped, and `Watching` follows.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,13 +20,13 @@ use crate::runtime::runtime;
 use crate::session::{Inner, ZooKeeper, pause};
 use crate::status::State;
 
-/// Events that wait for their reader; more become one [`WatchEvent::Watching`].
+/// Capacity of the event queue. Further events collapse into one [`WatchEvent::Watching`].
 const QUEUE: usize = 4096;
 
-/// How long to wait for a connection before looking whether anybody still listens.
+/// How long to wait for a connection before checking whether the watch still has a receiver.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What a watch is set on.
+/// Whether a watch covers one znode or a subtree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WatchMode {
     /// One znode, there or not: its creation, its deletion, its data, and which children it has.
@@ -34,7 +35,7 @@ pub enum WatchMode {
     Recursive,
 }
 
-/// What a watch tells.
+/// An event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
     /// The watch is in place, for the first time or again: read everything, after a `sync` if others' writes must be seen.
@@ -95,7 +96,7 @@ impl ZooKeeper {
     }
 }
 
-/// Why following a watch ended.
+/// Why a watch loop ended.
 pub(crate) enum Ended {
     /// Nobody listens, or the handle is gone.
     Gone,
@@ -127,7 +128,10 @@ impl Follower {
                 Ended::Gone => return,
                 Ended::Again => pause(Duration::from_millis(20)).await,
                 Ended::Failed(Error::Unimplemented { .. }) if persistent => {
-                    debug!("{}: no persistent watches here, taking one-shot ones", self.path);
+                    debug!(
+                        "{}: the server has no persistent watches; falling back to one-shot watches",
+                        self.path
+                    );
                     persistent = false;
                 }
                 Ended::Failed(error) => {

@@ -1,4 +1,4 @@
-//! What differs between two JSON values, path by path.
+//! Computes the differences between two JSON values, path by path.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! A configuration document: one revision of its data, as it stands in a znode.
+//! A configuration document: one revision of its data, as stored in a znode.
 //!
-//! Invariant: a document that [`Document::decode`] gives is within the size limit, of a version that this build knows, and
-//! valid by its own schema. [`Document::encode`] refuses what `decode` would refuse.
+//! Invariant: a document returned by [`Document::decode`] is within the size limit, has a supported format
+//! version, and is valid against its own schema. [`Document::encode`] rejects whatever `decode` would reject.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -11,7 +11,7 @@ use super::secret;
 
 pub use crate::document::{MAX_BYTES, VERSION, WARN_BYTES};
 
-/// Revisions go no further: ten digits.
+/// The largest revision number (ten digits).
 pub const MAX_REVISION: u64 = 9_999_999_999;
 
 /// `{"v":1,"revision":7,"author":"ada","time":"2026-11-24T19:43:44Z","comment":"…","schema":{…},"data":{…}}`
@@ -63,7 +63,8 @@ impl Document {
         }
         let fail = |e: serde_json::Error| {
             format!(
-                "it is no configuration document: {e}; documents look like {{\"v\":{VERSION},\"revision\":1,\"data\":{{…}}}}"
+                "it is not a configuration document: {e}; expected the form \
+                 {{\"v\":{VERSION},\"revision\":1,\"data\":{{…}}}}"
             )
         };
         let Version { v } = serde_json::from_slice(bytes).map_err(fail)?;
@@ -87,11 +88,11 @@ impl Document {
                 .map_err(|e| format!("its time `{}` is not RFC 3339: {e}", self.time))?;
         }
         if !self.data.is_object() {
-            return Err("its data is no JSON object".into());
+            return Err("its data is not a JSON object".into());
         }
         secret::check(&self.data)?;
         let Some(schema) = &self.schema else { return Ok(()) };
-        let schema = Schema::parse(schema).map_err(|e| format!("its schema cannot be used: {e}"))?;
+        let schema = Schema::parse(schema).map_err(|e| format!("its schema is invalid: {e}"))?;
         let complaints = schema.validate(&self.data);
         if complaints.is_empty() { Ok(()) } else { Err(complaints.join("\n")) }
     }
@@ -137,11 +138,11 @@ mod tests {
     #[test]
     fn what_is_no_document_is_refused_with_a_reason() {
         for (text, reason) in [
-            ("", "no configuration document"),
+            ("", "not a configuration document"),
             ("{\"threshold\": 5}", "missing field `v`"),
             (r#"{"v":2,"revision":1,"data":{},"new":1}"#, "version 2; this build reads version 1"),
             (r#"{"v":1,"revision":0,"data":{}}"#, "count from 1"),
-            (r#"{"v":1,"revision":1,"data":[]}"#, "no JSON object"),
+            (r#"{"v":1,"revision":1,"data":[]}"#, "not a JSON object"),
             (r#"{"v":1,"revision":1,"data":{},"extra":1}"#, "unknown field `extra`"),
             (r#"{"v":1,"revision":1,"time":"yesterday","data":{}}"#, "not RFC 3339"),
             (r#"{"v":1,"revision":1,"schema":{"type":"objekt"},"data":{}}"#, "`type` at the top must be"),

@@ -1,8 +1,8 @@
-//! What a write does: the new revision and its place in the history, as one transaction.
+//! Plans a configuration write: the new revision and its history entry, as one transaction.
 //!
-//! Invariant: a revision number is used once, also when the znode was deleted or spoilt by a foreign edit. The new revision
-//! is valid. After the transaction, every revision that ever was in force and is among the newest [`MAX_REVISIONS`], or
-//! named as kept, is in the history.
+//! Invariants: a revision number is never reused, even if the znode was deleted or corrupted by an external
+//! edit. The new revision is valid. After the transaction, the history contains every revision that was ever
+//! in effect and is either among the newest [`MAX_REVISIONS`] or explicitly retained.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,13 @@ use super::document::{Document, VERSION, WARN_BYTES};
 use super::follow::Followed;
 use crate::error::{Error, Result};
 
-/// So many revisions are kept.
+/// Number of revisions that are retained in the history.
 pub const MAX_REVISIONS: usize = 100;
 
-/// One transaction deletes no more old revisions than these; the next go on.
+/// Maximum number of old revisions that one transaction deletes. Later transactions delete the rest.
 const MAX_DELETES: usize = 50;
 
-/// What is found in ZooKeeper.
+/// The current content and history of a document, as read from ZooKeeper.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
     /// Text and version of the document's znode, if it is there.
@@ -39,7 +39,7 @@ impl Found {
     }
 }
 
-/// What becomes of the schema.
+/// How an edit changes the document's schema.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SchemaEdit {
     /// It stays.
@@ -55,7 +55,7 @@ pub fn now() -> String {
     chrono::Utc::now().to_rfc3339_opts(chrono::SecondsFormat::Secs, true)
 }
 
-/// A change that somebody wants.
+/// A requested change to a configuration document.
 #[derive(Debug, Clone)]
 pub struct Edit {
     /// Who.
@@ -130,7 +130,10 @@ pub fn plan(scope: &Scope, found: &Found, edit: Edit, kept: &BTreeSet<u64>) -> R
     let old = revisions.len().saturating_sub(MAX_REVISIONS);
     let delete = revisions.into_iter().take(old).filter(|r| !kept.contains(r)).take(MAX_DELETES).collect();
     let warning = (text.len() > WARN_BYTES).then(|| {
-        format!("{scope} has {} bytes: each change is sent whole to every job that reads it", text.len())
+        format!(
+            "{scope} has {} bytes; every change sends the whole document to each job that reads it",
+            text.len()
+        )
     });
     let version = found.current.as_ref().map(|(_, version)| *version);
     Ok(Plan { document, text, version, archive, delete, warning })
@@ -267,6 +270,6 @@ mod tests {
     #[test]
     fn a_large_document_is_warned_of() {
         let warning = planned(&Found::default(), edit(json!({"x": "y".repeat(WARN_BYTES)}))).warning;
-        assert!(warning.expect("a warning").contains("sent whole"));
+        assert!(warning.expect("a warning").contains("sends the whole document"));
     }
 }

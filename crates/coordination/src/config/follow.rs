@@ -1,11 +1,12 @@
-//! Which revision of a document is in force, for somebody who reads the znode as it changes.
+//! Decides which revision of a configuration document is in effect for a reader that watches its znode.
 //!
-//! Invariant: the revision in force never goes back, and its content never changes; what would do either, or is no valid
-//! document, is ignored and kept as a problem. A document that is deleted stays in force.
+//! Invariant: the revision in effect never decreases, and its content never changes. An update that would
+//! violate this, or is not a valid document, is ignored and recorded as a problem. A deleted document stays
+//! in effect.
 
 use super::document::Document;
 
-/// What a look at the znode has brought.
+/// The outcome of reading the znode again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// It holds what is in force already.
@@ -16,7 +17,7 @@ pub enum Verdict {
     Ignored(String),
 }
 
-/// One document as it is followed.
+/// A watched document: the revision in effect, and the current problem, if any.
 #[derive(Debug, Clone, Default)]
 pub struct Followed {
     in_force: Option<Document>,
@@ -44,7 +45,7 @@ impl Followed {
         let verdict = match (text, &self.in_force) {
             (None, None) => Verdict::Unchanged,
             (None, Some(known)) => Verdict::Ignored(format!(
-                "the document was deleted; revision {} stays in force",
+                "the document was deleted; revision {} stays in effect",
                 known.revision
             )),
             (Some(text), known) => match judge(known.as_ref(), text) {
@@ -54,8 +55,8 @@ impl Followed {
                     Verdict::Changed
                 }
                 Err(reason) => {
-                    let stays = known.as_ref().map_or("no revision is in force".into(), |known| {
-                        format!("revision {} stays in force", known.revision)
+                    let stays = known.as_ref().map_or("no revision is in effect".into(), |known| {
+                        format!("revision {} stays in effect", known.revision)
                     });
                     Verdict::Ignored(format!("the znode's content is ignored: {reason}; {stays}"))
                 }
@@ -77,13 +78,17 @@ fn judge(known: Option<&Document>, text: &[u8]) -> Result<Option<Document>, Stri
         Ok(Some(document))
     } else if document.revision < known.revision {
         Err(format!(
-            "its revision {} is older than {}; to go back to old content write it as a new revision (config rollback)",
+            "its revision {} is older than {}; to restore old content, write it as a new revision \
+             (config rollback)",
             document.revision, known.revision
         ))
     } else if document == *known {
         Ok(None)
     } else {
-        Err(format!("revision {} had another content; a change is a new revision", document.revision))
+        Err(format!(
+            "revision {} already exists with different content; a change requires a new revision",
+            document.revision
+        ))
     }
 }
 
@@ -124,15 +129,15 @@ mod tests {
         let with_schema =
             br#"{"v":1,"revision":5,"schema":{"properties":{"threshold":{"maximum":9}}},"data":{"threshold":10}}"#;
         for (edit, reason) in [
-            (Some(b"threshold = 6".to_vec()), "no configuration document"),
+            (Some(b"threshold = 6".to_vec()), "not a configuration document"),
             (Some(text(3, 6)), "older than 4"),
-            (Some(text(4, 6)), "had another content"),
+            (Some(text(4, 6)), "with different content"),
             (Some(with_schema.to_vec()), "more than the maximum 9"),
             (None, "deleted"),
         ] {
             assert!(matches!(followed.observe(edit.as_deref()), Verdict::Ignored(_)), "{reason}");
             let problem = followed.problem().expect("a problem");
-            assert!(problem.contains(reason) && problem.contains("revision 4 stays in force"), "{problem}");
+            assert!(problem.contains(reason) && problem.contains("revision 4 stays in effect"), "{problem}");
             assert_eq!(in_force(&followed), Some((4, 5)));
         }
         followed.observe(Some(&text(5, 7)));

@@ -1,10 +1,11 @@
-//! Configuration documents: what jobs read while they run, and may change under them.
+//! Configuration documents, which running jobs read and which can change at runtime.
 //!
-//! A [`Document`] is the text of one znode: a revision of somebody's data, with who wrote it, when and why. It is named
-//! by its [`Scope`]. Writers plan their transaction with [`edit`], which validates by the document's own [`schema`] and
-//! keeps a bounded history; readers judge what they find with [`follow`], so that an invalid edit by somebody else does
-//! no harm. [`secret`]s are references or ciphertext; [`diff`] tells two revisions apart. Those are pure; [`store`] reads and
-//! writes documents in ZooKeeper, and [`watch`] follows them.
+//! A [`Document`] is the content of one znode: a revision of user data, with its author, time and comment. It
+//! is identified by its [`Scope`]. Writers plan their transaction with [`edit`], which validates against the
+//! document's own [`schema`] and maintains a bounded history. Readers validate what they read with
+//! [`follow`], so an invalid external edit does no harm. [`secret`]s are references or ciphertext, and
+//! [`diff`] compares two revisions. These modules are pure; [`store`] reads and writes documents in
+//! ZooKeeper, and [`watch`] watches them.
 
 pub mod diff;
 pub mod document;

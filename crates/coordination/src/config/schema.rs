@@ -1,10 +1,12 @@
-//! JSON Schema, as much of it as configuration needs, and one keyword of ours.
+//! Validates configuration documents against a subset of JSON Schema, with one extension keyword.
 //!
-//! `type` (one or several), `properties`, `required`, `additionalProperties`, `items`, `enum`, `minimum`, `maximum`,
-//! `pattern`, with the meaning that JSON Schema 2020-12 gives them, and `secret: true`: the value is a reference or
-//! ciphertext ([`super::secret`]), never plain. `title`, `description`, `default` and `$schema` are allowed and say nothing.
-//! Invariant: any other keyword is refused, so nothing that a schema asks for is skipped in silence; and no message shows a
-//! value that could be a secret.
+//! `type` (one or several), `properties`, `required`, `additionalProperties`, `items`, `enum`, `minimum`,
+//! `maximum` and `pattern` have their JSON Schema 2020-12 meaning. `secret: true` requires the value to be a
+//! reference or ciphertext ([`super::secret`]), never plaintext. `title`, `description`, `default` and
+//! `$schema` are allowed and ignored.
+//!
+//! Invariants: any other keyword is rejected, so no constraint is silently skipped. No message shows a value
+//! that could be a secret.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +15,18 @@ use serde_json::{Map, Value};
 
 use super::secret;
 
-/// Complaints beyond these are not listed.
+/// Maximum number of validation errors that are listed.
 const MAX_COMPLAINTS: usize = 20;
 
-/// Schemas nest no deeper.
+/// Maximum nesting depth of a schema.
 const MAX_DEPTH: usize = 32;
 
-/// Memory of one compiled pattern, bytes.
+/// Memory limit of one compiled pattern, in bytes.
 const MAX_PATTERN_BYTES: usize = 1 << 20;
 
 const TYPES: [&str; 7] = ["object", "array", "string", "number", "integer", "boolean", "null"];
 
-/// A schema, checked and ready.
+/// A parsed and validated schema.
 #[derive(Debug, Default)]
 pub struct Schema {
     /// Empty: any.
@@ -58,12 +60,12 @@ impl Schema {
     }
 
     fn parse_at(schema: &Value, at: &str, depth: usize) -> Result<Self, String> {
-        let place = if at.is_empty() { "the top" } else { at };
+        let place = if at.is_empty() { "the top level" } else { at };
         if depth > MAX_DEPTH {
-            return Err(format!("it nests deeper than {MAX_DEPTH} levels"));
+            return Err(format!("it is nested more than {MAX_DEPTH} levels deep"));
         }
         let Value::Object(keywords) = schema else {
-            return Err(format!("at {place} there is no JSON object"));
+            return Err(format!("expected a JSON object at {place}"));
         };
         let mut parsed = Self::default();
         for (keyword, value) in keywords {
@@ -106,8 +108,9 @@ impl Schema {
                 "secret" => parsed.secret = value.as_bool().ok_or_else(|| fail("true or false"))?,
                 _ => {
                     return Err(format!(
-                        "`{keyword}` at {place} is not among the keywords that are understood: type, properties, \
-                         required, additionalProperties, items, enum, minimum, maximum, pattern, secret"
+                        "unsupported keyword `{keyword}` at {place}; supported: type, properties, \
+                         required, additionalProperties, items, enum, minimum, maximum, pattern, \
+                         secret"
                     ));
                 }
             }
@@ -197,7 +200,7 @@ impl Schema {
                 (None, Additional::Refused) => {
                     let known: Vec<&str> = self.properties.keys().map(String::as_str).collect();
                     complaints.push(format!(
-                        "{at}/{}: there is no such property; there are: {}",
+                        "{at}/{}: unknown property; allowed: {}",
                         escape(name),
                         known.join(", ")
                     ));
@@ -297,7 +300,7 @@ mod tests {
                 "/ports/1: it is number, and must be integer",
                 "/ports/2: it is string, and must be integer",
                 "/labels/a~1b: it is number, and must be string",
-                "/x: there is no such property; there are: labels, mode, name, ports, threshold",
+                "/x: unknown property; allowed: labels, mode, name, ports, threshold",
             ]
         );
         assert_eq!(
@@ -313,18 +316,21 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_refused() {
         for (schema, reason) in [
-            (json!({"properties": {"a": {"minLength": 1}}}), "`minLength` at /properties/a is not among"),
+            (
+                json!({"properties": {"a": {"minLength": 1}}}),
+                "unsupported keyword `minLength` at /properties/a",
+            ),
             (json!({"type": "objekt"}), "`type` at the top must be one or several of object"),
             (json!({"pattern": "("}), "must be a regular expression"),
             (json!({"pattern": "(a{1000}){1000}"}), "must be a regular expression"),
-            (json!({"items": true}), "at /items there is no JSON object"),
-            (json!([]), "at the top there is no JSON object"),
+            (json!({"items": true}), "expected a JSON object at /items"),
+            (json!([]), "expected a JSON object at the top level"),
         ] {
             let error = Schema::parse(&schema).expect_err("invalid");
             assert!(error.contains(reason), "{error}");
         }
         let deep = (0..40).fold(json!({}), |inner, _| json!({"items": inner}));
-        assert!(Schema::parse(&deep).expect_err("too deep").contains("deeper than 32"));
+        assert!(Schema::parse(&deep).expect_err("too deep").contains("more than 32 levels"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! The name of a configuration document.
+//! The scope that identifies a configuration document: the cluster, a job, a shared document, or alerts.
 //!
-//! Invariant: the name under which a job addresses a document ([`Scope::of_job`]) means one scope only; so no shared
-//! document is called `job` or `cluster`.
+//! Invariant: the name under which a job addresses a document ([`Scope::of_job`]) identifies exactly one
+//! scope, so no shared document can be named `job` or `cluster`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use std::str::FromStr;
 use crate::error::{Error, Result};
 use crate::layout::check_name;
 
-/// Which document.
+/// Identifies a configuration document.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scope {
     /// `cluster`.
@@ -34,7 +34,7 @@ impl Scope {
             None if text == "alerts" => return Ok(Self::Alerts),
             Some(("job", name)) => Self::Job(name.into()),
             Some(("shared", name)) => Self::Shared(name.into()),
-            _ => return Err(fail("write it as cluster, alerts, job/<name> or shared/<doc>".into())),
+            _ => return Err(fail("expected cluster, alerts, job/<name> or shared/<doc>".into())),
         };
         if let Self::Job(name) | Self::Shared(name) = &scope {
             check_name(name).map_err(fail)?;
@@ -42,7 +42,9 @@ impl Scope {
         if let Self::Shared(name) = &scope
             && (name == "job" || name == "cluster")
         {
-            return Err(fail(format!("no shared document can be called `{name}`: a job calls its own so")));
+            return Err(fail(format!(
+                "a shared document cannot be named `{name}`: the name is reserved for a job's own documents"
+            )));
         }
         Ok(scope)
     }

@@ -1,9 +1,12 @@
-//! Secrets in documents: never plain, only a reference or ciphertext.
+//! Secrets in configuration documents, stored as references or ciphertext and never as plaintext.
 //!
-//! `{"$secret": {"env": "NAME"}}` is the value of an environment variable of the process that reads it, `{"$secret": {"file":
-//! "/path"}}` the text of a file without its last line end, `{"$secret": {"sealed": "…"}}` ciphertext: hex digits of a
-//! 12-byte nonce and of AES-256-GCM's output (NIST SP 800-38D). Invariant: a resolved secret ([`Plain`]) has no `Debug`,
-//! `Display` or serialised form that shows it, and no error does.
+//! `{"$secret": {"env": "NAME"}}` is the value of an environment variable of the reading process.
+//! `{"$secret": {"file": "/path"}}` is the content of a file without its trailing newline. `{"$secret":
+//! {"sealed": "…"}}` is ciphertext: the hex digits of a 12-byte nonce and of the AES-256-GCM output (NIST SP
+//! 800-38D).
+//!
+//! Invariant: a resolved secret ([`Plain`]) is never revealed by `Debug`, `Display`, serialization or an
+//! error.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -21,19 +24,19 @@ use crate::error::{Error, Result};
 /// Environment variable with the key's 64 hex digits.
 pub const KEY_ENV: &str = "STREAMKEEPER_SECRET_KEY";
 
-/// Environment variable with the name of a file that holds them.
+/// Environment variable with the path of a file that contains the key.
 pub const KEY_FILE_ENV: &str = "STREAMKEEPER_SECRET_KEY_FILE";
 
-/// The only key of an object that stands for a secret.
+/// The only key of a JSON object that represents a secret.
 const MARK: &str = "$secret";
 
-/// Larger secrets are refused, bytes.
+/// Maximum size of a secret, in bytes.
 const MAX_BYTES: u64 = 64 * 1024;
 
 /// Binds ciphertext to its purpose.
 const PURPOSE: &[u8] = b"streamkeeper secret v1";
 
-/// Where a secret is, or its ciphertext. In a typed configuration, the type of a field that holds one.
+/// A reference to a secret, or its ciphertext. Use it as the type of a secret field in a typed configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Secret {
@@ -49,7 +52,7 @@ enum Form {
     Sealed(String),
 }
 
-/// A resolved secret. It shows itself only to [`Plain::expose`].
+/// A resolved secret. Its value is accessible only through [`Plain::expose`].
 #[derive(Clone, PartialEq, Eq)]
 pub struct Plain(String);
 
@@ -99,7 +102,7 @@ impl Secret {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new()
             .fill(&mut nonce)
-            .map_err(|_| Error::Secret("the system gives no random numbers".into()))?;
+            .map_err(|_| Error::Secret("the system random number generator failed".into()))?;
         key.seal(plain, nonce).map(|text| Self { form: Form::Sealed(text) })
     }
 
@@ -116,7 +119,7 @@ impl Secret {
             Form::Sealed(text) => {
                 let key = key.ok_or_else(|| {
                     Error::Secret(format!(
-                        "it is sealed, and no key is given; set {KEY_ENV} or {KEY_FILE_ENV}"
+                        "it is sealed, but no key is configured; set {KEY_ENV} or {KEY_FILE_ENV}"
                     ))
                 })?;
                 key.open(text)
@@ -135,7 +138,7 @@ impl Secret {
     }
 }
 
-/// What seals and opens ciphertext.
+/// The key that encrypts (seals) and decrypts secrets.
 pub struct Key {
     cipher: LessSafeKey,
     /// Gives a text its nonce, where the same text is to have the same ciphertext.
@@ -144,7 +147,7 @@ pub struct Key {
     older: Vec<Key>,
 }
 
-/// Who else has a key that this process was given by other means than its environment.
+/// Whether other processes share a key that this process did not get from its environment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sharing {
     /// Nobody, and nobody else leads the cluster.
@@ -174,7 +177,9 @@ impl Key {
     /// # Errors
     /// When it is anything else.
     pub fn from_hex_digits(text: &str) -> Result<Self> {
-        let fail = || Error::Secret("a key is 64 hex digits; make one with `openssl rand -hex 32`".into());
+        let fail = || {
+            Error::Secret("the key must be 64 hex digits; generate one with `openssl rand -hex 32`".into())
+        };
         let one = |digits: &str| {
             let bytes = from_hex(digits).ok_or_else(fail)?;
             let cipher = UnboundKey::new(&AES_256_GCM, &bytes).map(LessSafeKey::new).map_err(|_| fail())?;
@@ -189,7 +194,7 @@ impl Key {
         let mut bytes = plain.0.clone().into_bytes();
         self.cipher
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(PURPOSE), &mut bytes)
-            .map_err(|_| Error::Secret("it cannot be sealed".into()))?;
+            .map_err(|_| Error::Secret("encryption failed".into()))?;
         Ok(to_hex(&nonce) + &to_hex(&bytes))
     }
 
@@ -218,7 +223,7 @@ impl Key {
 
     fn open_alone(&self, sealed: &str) -> Result<Plain> {
         let fail =
-            || Error::Secret("it cannot be opened: it was sealed with another key, or is damaged".into());
+            || Error::Secret("decryption failed: it was sealed with another key, or is corrupt".into());
         let mut bytes = from_hex(sealed).ok_or_else(fail)?;
         let (nonce, sealed) = bytes.split_at_mut_checked(NONCE_LEN).ok_or_else(fail)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| fail())?;
@@ -286,14 +291,16 @@ pub(crate) fn check(value: &Value) -> std::result::Result<(), String> {
     match value {
         Value::Array(items) => items.iter().try_for_each(check),
         Value::Object(_) if is_secret(value) => match serde_json::from_value::<Secret>(value.clone()) {
-            Ok(Secret { form: Form::Sealed(text) }) if from_hex(&text).is_none_or(|b| b.len() < NONCE_LEN) => {
-                Err("a sealed secret is no ciphertext; make it with `streamkeeper config seal`".into())
+            Ok(Secret { form: Form::Sealed(text) })
+                if from_hex(&text).is_none_or(|b| b.len() < NONCE_LEN) =>
+            {
+                Err("a sealed secret is not valid ciphertext; create it with `streamkeeper config seal`"
+                    .into())
             }
             Ok(_) => Ok(()),
-            Err(_) => Err(
-                "a secret is written {\"$secret\": {\"env\": \"NAME\"}}, {\"$secret\": {\"file\": \"/path\"}} or {\"$secret\": {\"sealed\": \"…\"}}, with nothing beside it"
-                    .into(),
-            ),
+            Err(_) => Err("a secret must be written as {\"$secret\": {\"env\": \"NAME\"}}, {\"$secret\": \
+                 {\"file\": \"/path\"}} or {\"$secret\": {\"sealed\": \"…\"}}, with no other keys"
+                .into()),
         },
         Value::Object(object) => object.values().try_for_each(check),
         _ => Ok(()),

@@ -1,7 +1,8 @@
-//! Documents in ZooKeeper.
+//! Reads and writes configuration documents in ZooKeeper.
 //!
-//! Invariant: a document and its place in the history are written by one transaction, at the version that was looked at; so a
-//! write that was told to succeed is the next revision, and no write is lost. A write whose answer was lost is looked up.
+//! Invariant: a document and its history entry are written in one transaction, conditional on the version
+//! that was read. A write that is reported as successful is therefore the next revision, and no write is
+//! lost. If the response to a write is lost, its outcome is determined by reading.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use super::edit::{Edit, Found, Plan, plan};
 use crate::error::{Error, Result};
 use crate::layout::Layout;
 
-/// How often a write is planned anew because somebody else came first.
+/// Maximum number of attempts of a write that conflicts with concurrent writes.
 const ATTEMPTS: usize = 50;
 
 /// The documents of one cluster.

@@ -1,8 +1,9 @@
-//! Follows a set of documents as they change.
+//! Watches a set of configuration documents for changes.
 //!
-//! Invariant: what [`Watcher`] shows after [`Watcher::start`] and each [`Watcher::changed`] was in ZooKeeper at one moment: a
-//! session is told of a change before it can read it, so a round of reads during which nothing was told is such a moment. No
-//! change is missed: after each connection everything is read again.
+//! Invariants: after [`Watcher::start`] and after each [`Watcher::changed`], a [`Watcher`] shows a consistent
+//! snapshot of ZooKeeper. A session is notified of a change before it can read it, so a round of reads with
+//! no notification in between is such a snapshot. No change is missed, because everything is read again after
+//! each reconnect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -18,13 +19,14 @@ use super::follow::{Followed, Verdict};
 use super::store::ConfigStore;
 use crate::error::{Error, Result};
 
-/// Documents that one watcher follows at most.
+/// Maximum number of documents per watcher.
 pub const MAX_DOCUMENTS: usize = 256;
 
-/// So many rounds of reads with changes between them; then what was read is shown, since the changes do not end.
+/// Maximum number of read rounds that are interrupted by changes. After that, the documents are published as
+/// read, since the changes do not stop.
 const MAX_ROUNDS: usize = 20;
 
-/// Pause before a read is tried again.
+/// Delay before a failed read is retried.
 const RETRY: Duration = Duration::from_millis(200);
 
 /// The documents of some scopes, as they are now.
@@ -90,7 +92,7 @@ impl Watcher {
                 Ok(verdicts) if verdicts.is_empty() => {}
                 Ok(verdicts) => return Ok(verdicts),
                 Err(Error::ZooKeeper(error)) if error.is_transient() => {
-                    tracing::debug!("configuration documents cannot be read: {error}");
+                    tracing::debug!("cannot read configuration documents: {error}");
                     tokio::time::sleep(RETRY).await;
                 }
                 Err(error) => return Err(error),

@@ -1,18 +1,22 @@
-//! A candidate's election as a pure state machine. It goes by levels, not edges: after whatever it has done or heard it looks again,
-//! and what it sees decides what is next. So an answer that was lost needs no care of its own.
+//! One candidate's part in leader election, as a pure state machine. It is level-triggered: after every
+//! action or notification it reads the state again, and decides from what it reads. A lost response therefore
+//! needs no special handling.
 //!
-//! Invariant: a candidate leads while `leader/epoch` holds its own document at the version at which it became the leader. Leadership is
-//! taken by one transaction that checks the candidate's latch node and replaces the document at the version that was seen.
+//! Invariant: a candidate is the leader while `leader/epoch` holds its own document, at the version at which
+//! it became the leader. Leadership is acquired by one transaction that checks the candidate's latch node and
+//! replaces the document at the version that was read.
 //!
-//! Nobody leads when the latch node that the document names is gone; then the candidate with the lowest latch node takes the leadership. A
-//! candidate that knows the leader to be dead does not wait for that: it fences the leader off and deletes its latch node.
+//! There is no leader when the latch node named in the document is gone; the candidate with the lowest latch
+//! node then acquires leadership. A candidate that knows the leader to be dead does not wait for that: it
+//! fences the leader and deletes its latch node.
 //!
-//! A candidate's latch node carries a prefix that is its own and its session's, so that it finds the node again when the answer to
-//! its creation was lost, and never takes a node of an older session for its own.
+//! A candidate's latch node has a prefix that is unique to the candidate and its session. It can therefore
+//! find the node if the response to its creation was lost, and never mistakes a node of an older session for
+//! its own.
 
 use super::LeaderDocument;
 
-/// What a candidate learns.
+/// An input of a candidate's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
     /// There is a connection; the number is one higher with each new session.
@@ -31,8 +35,8 @@ pub(super) enum Event {
     Depose(String),
 }
 
-/// What a candidate sees. The epoch must have been read before the latch nodes: so a leader that came between them is not taken for
-/// one that is gone, since the version is not the one seen.
+/// The election state that a candidate has read. The epoch must be read before the latch nodes. Then a leader
+/// that is elected in between is not mistaken for one that is gone, because the version has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Look {
     /// The content of `leader/epoch`; none if it is spoilt.
@@ -43,7 +47,8 @@ pub(super) struct Look {
     pub(super) latches: Vec<String>,
 }
 
-/// What a candidate does. One at a time: the next event of [`Event::Looked`] or [`Event::Acted`] says that it is over.
+/// An action that a candidate requests. Only one is pending at a time, until the next [`Event::Looked`] or
+/// [`Event::Acted`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     /// Look.
@@ -56,7 +61,7 @@ pub(super) enum Action {
     Take(Take),
 }
 
-/// The transaction that takes the leadership.
+/// The transaction that acquires leadership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Take {
     /// The document; its latch node must be there.
@@ -67,7 +72,7 @@ pub(super) struct Take {
     pub(super) delete: Option<String>,
 }
 
-/// Where a candidate stands.
+/// A candidate's role: standby, leader, or suspended leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Standing {
     /// Somebody else leads, or nobody.
@@ -78,7 +83,7 @@ pub(super) enum Standing {
     Suspended(Held),
 }
 
-/// A leadership.
+/// The leader document and znode version of a leadership that this candidate holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Held {
     pub(super) document: LeaderDocument,
@@ -86,7 +91,7 @@ pub(super) struct Held {
     pub(super) version: i32,
 }
 
-/// What a candidate is.
+/// The state machine of one candidate.
 #[derive(Debug)]
 pub(super) struct Candidate {
     /// Its document, but for epoch and latch.

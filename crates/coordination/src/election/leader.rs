@@ -1,4 +1,4 @@
-//! Who leads: the document in `leader/epoch`, for whoever wants to know.
+//! Leader retrieval: reads and watches the document in `leader/epoch`, which identifies the current leader.
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_zookeeper::{Stat, WatchMode};
@@ -9,7 +9,7 @@ use crate::document;
 use crate::error::Result;
 use crate::follow::{Fold, Followed, follow};
 
-/// `leader/epoch`. It stays when its leader goes: then it says who led last.
+/// The document in `leader/epoch`. It remains after its leader is gone, and then identifies the last leader.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LeaderDocument {
     /// The epoch, from 1; 0 before anybody has led. No two leaderships have the same, and later ones have higher ones.
@@ -37,7 +37,7 @@ impl Fold for Option<LeaderDocument> {
                     *self = Some(new);
                 }
             }
-            Err(reason) => tracing::warn!("leader/epoch is ignored: {reason}"),
+            Err(reason) => tracing::warn!("ignoring leader/epoch: {reason}"),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! A leadership: the value through which a leader writes.
+//! The handle through which a leader makes fenced writes.
 //!
-//! Invariant: whatever is written through it was written while its epoch was the last one.
+//! Invariant: every write through it took effect while its epoch was the latest.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,10 +17,10 @@ use crate::error::{Error, Result};
 use crate::guard::{Guard, Write};
 use crate::jobs::{JobCache, ResultCache};
 
-/// Pause before a read is tried again.
+/// Delay before a failed read is retried.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// What the leader of an epoch writes through. Clones are the same leadership.
+/// The handle for the fenced writes of one epoch's leader. Clones share the same leadership.
 #[derive(Clone)]
 pub struct Leadership {
     inner: Arc<Inner>,

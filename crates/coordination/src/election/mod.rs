@@ -1,13 +1,14 @@
-//! Who leads. JobManagers are candidates; each has a latch node, and the one that becomes the leader writes itself into `leader/epoch`, by which
-//! its writes are guarded from then on.
+//! Leader election among JobManagers. Each candidate has a latch node. The winner writes itself into
+//! `leader/epoch`, which fences its writes from then on.
 //!
-//! A lost connection suspends a leadership, and no more: writes wait, and it resumes when ZooKeeper is back and nobody has taken its
-//! place. Only a session that the server has ended, or another leader, revokes it.
+//! A lost connection only suspends leadership: writes wait, and leadership resumes if no other candidate has
+//! taken over when ZooKeeper is reachable again. It is revoked only when the server expires the session, or
+//! by another leader.
 //!
-//! - `core`: what a candidate does, a pure state machine
-//! - `task`: the candidate at a ZooKeeper
-//! - `leader`: who leads, for everybody
-//! - `leadership`: through which a leader writes
+//! - `core`: the candidate's pure state machine
+//! - `task`: runs a candidate against ZooKeeper
+//! - `leader`: leader retrieval, for all processes
+//! - `leadership`: the leader's handle for fenced writes
 
 mod core;
 mod leader;

@@ -1,9 +1,10 @@
-//! Candidates at a small model of ZooKeeper, under faults that a seed decides: requests and answers that come late or never, lost
-//! connections, sessions that expire whether their client is connected or not, crashes, leaders deposed though they live.
+//! Simulates leader election against a small model of ZooKeeper, with seeded faults: delayed or lost requests
+//! and responses, lost connections, sessions that expire whether or not their client is connected, crashes,
+//! and live leaders that are deposed.
 //!
-//! What must hold: only the leader that `leader/epoch` names gets a guarded write through; epochs only grow; nobody takes the place of a
-//! leader whose latch node is there, unless told to depose it; and when the faults stop, one candidate leads, all know it, and each has
-//! one latch node.
+//! Checked invariants: only the leader named in `leader/epoch` can complete a fenced write. Epochs increase
+//! monotonically. No candidate replaces a leader whose latch node exists, unless it was instructed to depose
+//! it. Once the faults stop, there is one leader, all candidates know it, and each has one latch node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -87,7 +88,7 @@ impl Server {
                 let latches = self.latches.keys().cloned().collect();
                 Answer::Latches(Look { document: Some(document), version, latches })
             }
-            Request::Do(Action::Look) => unreachable!("a look is two requests"),
+            Request::Do(Action::Look) => unreachable!("reading the election state takes two requests"),
             Request::Do(Action::Join(prefix)) => {
                 let name = format!("{prefix}{:010}", self.sequence);
                 self.sequence += 1;
@@ -113,7 +114,7 @@ impl Server {
                             || old.leader == take.document.leader
                             || (self.deposed.contains(&old.leader)
                                 && take.delete.as_ref() == Some(&old.latch)),
-                        "a leader that is there is put aside"
+                        "a live leader was replaced"
                     );
                     if let Some(name) = take.delete {
                         self.latches.remove(&name);
@@ -356,14 +357,14 @@ impl World {
             }
         }
         let busy = self.clients.iter().filter(|c| !c.requests.is_empty() || !c.answers.is_empty()).count();
-        assert_eq!(busy, 0, "the candidates do not come to rest");
+        assert_eq!(busy, 0, "the candidates do not converge");
     }
 
     fn check(&self) {
         let leaders: Vec<&Client> =
             self.clients.iter().filter(|c| matches!(c.core.standing(), Standing::Leading(_))).collect();
         let ids: Vec<&str> = leaders.iter().map(|client| client.id.as_str()).collect();
-        assert_eq!(ids, [self.server.document.leader.as_str()], "one leads, and that is known");
+        assert_eq!(ids, [self.server.document.leader.as_str()], "expected exactly one leader, known to all");
         if let Standing::Leading(held) = leaders[0].core.standing() {
             assert_eq!((held.version, held.document), (self.server.version, self.server.document.clone()));
         }

@@ -1,4 +1,4 @@
-//! A candidate at a ZooKeeper: runs the core's actions and tells it what happens.
+//! Runs an election candidate against ZooKeeper: executes the state machine's actions, and feeds it events.
 
 use std::collections::VecDeque;
 use std::future::{Future, pending};
@@ -18,10 +18,10 @@ use crate::document;
 use crate::error::{Error, Result};
 use crate::layout::checked;
 
-/// Leaders to depose that wait to be looked at.
+/// Capacity of the queue of requests to depose a leader.
 const COMMANDS: usize = 16;
 
-/// Who stands for election, as its latch node holds it.
+/// The identity and addresses of a candidate, as stored in its latch node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CandidateInfo {
     /// A name that no other process has, nor an earlier one of the same machine.
@@ -32,7 +32,7 @@ pub struct CandidateInfo {
     pub rest_address: String,
 }
 
-/// Where a candidate stands.
+/// A candidate's current role in the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ElectionState {
     /// Somebody else leads, or nobody.
@@ -43,7 +43,7 @@ pub enum ElectionState {
     Suspended(Leadership),
 }
 
-/// How a candidate's standing changes.
+/// A change of a candidate's leadership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ElectionEvent {
     /// It leads from now on.
@@ -56,8 +56,8 @@ pub enum ElectionEvent {
     Revoked,
 }
 
-/// A candidate. It stands for election, and leads, until this is dropped. Its latch node, which keeps others from leading, goes with
-/// its session, or by [`Election::resign`].
+/// A candidate, which takes part in the election, and may be the leader, until it is dropped. Its latch node,
+/// which blocks other candidates, is removed with its session or by [`Election::resign`].
 #[derive(Debug)]
 pub struct Election {
     state: watch::Receiver<ElectionState>,
@@ -131,7 +131,7 @@ impl Election {
     /// when it leads no more. Returns at once; it fences the leader off, so that nothing is lost if it is alive.
     pub fn depose(&self, leader: &str) {
         if self.commands.try_send(leader.to_owned()).is_err() {
-            tracing::warn!("{leader} is not deposed: too many are to be");
+            tracing::warn!("cannot depose {leader}: too many such requests are queued");
         }
     }
 }
@@ -188,7 +188,7 @@ fn guid() -> Result<String> {
     let mut bytes = [0; 16];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| Error::Secret("the system gives no random bytes".into()))?;
+        .map_err(|_| Error::Secret("the system random number generator failed".into()))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -332,8 +332,8 @@ async fn told(watched: &mut Option<(String, Watch)>) {
 
 async fn perform(cluster: Cluster, action: Action, latch: Vec<u8>) -> Event {
     let what = match &action {
-        Action::Look => "read who leads",
-        Action::Join(_) | Action::Remove(_) => "stand for election",
+        Action::Look => "read the current leader",
+        Action::Join(_) | Action::Remove(_) => "join the leader election",
         Action::Take(_) => "become the leader",
     };
     let tried = match &action {
@@ -343,7 +343,7 @@ async fn perform(cluster: Cluster, action: Action, latch: Vec<u8>) -> Event {
                 return Event::Looked(look);
             }
             Err(Error::ZooKeeper(ZkError::NoNode { path })) => {
-                tracing::error!("{path} is gone, though nobody may delete it; it is made again");
+                tracing::error!("{path} was deleted, which must never be done; recreating it");
                 cluster.prepare().await
             }
             Err(error) => Err(error),
@@ -370,7 +370,7 @@ async fn look(cluster: &Cluster) -> Result<Look> {
     let path = cluster.layout().epoch();
     let (text, stat) = cluster.zookeeper().get(&path).await?;
     let document = document::decode(&text)
-        .inspect_err(|reason| tracing::error!("{path} is ignored: {reason}; the next leader replaces it"));
+        .inspect_err(|reason| tracing::error!("ignoring {path}: {reason}; the next leader replaces it"));
     let (latches, _) = cluster.zookeeper().children(&cluster.layout().latches()).await?;
     Ok(Look { document: document.ok(), version: stat.version, latches })
 }
@@ -384,7 +384,7 @@ async fn take_leadership(cluster: &Cluster, take: &Take) -> Result<()> {
         multi = multi.delete(&layout.latch(deposed), None);
     }
     cluster.zookeeper().multi(multi.set(&layout.epoch(), text, Some(take.version))).await?;
-    tracing::info!("{} leads in epoch {}", take.document.leader, take.document.epoch);
+    tracing::info!("{} is the leader in epoch {}", take.document.leader, take.document.epoch);
     Ok(())
 }
 

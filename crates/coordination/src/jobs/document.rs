@@ -1,4 +1,4 @@
-//! The documents of a job, as they stand in its znodes. Numbers of milliseconds count from 1970 in UTC.
+//! The documents that are stored in a job's znodes. Timestamps are milliseconds since the Unix epoch.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,7 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What a job is made of.
+/// Whether a job is a SQL script or a compiled program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum JobKind {
@@ -17,7 +17,8 @@ pub enum JobKind {
     Program,
 }
 
-/// What is to run: `jobs/<job>/spec`. Only an upgrade changes it, by the leader's hand.
+/// The definition of a job, stored at `jobs/<job>/spec`. Only an upgrade changes it, and the leader writes
+/// that change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct JobSpec {
     /// The job's name, for people.
@@ -55,7 +56,7 @@ impl JobSpec {
     }
 }
 
-/// What the users of a job want of it.
+/// The state that users have requested for a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DesiredState {
@@ -66,7 +67,7 @@ pub enum DesiredState {
     Canceled,
 }
 
-/// `jobs/<job>/desired`, written by clients.
+/// The desired state of a job, stored at `jobs/<job>/desired` and written by clients.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Desired {
     /// What is wanted.
@@ -154,7 +155,7 @@ impl fmt::Display for JobState {
     }
 }
 
-/// What has become of a job so far: `jobs/<job>/status`, the observed state, written by the leader when the state changes.
+/// The observed state of a job, stored at `jobs/<job>/status`. The leader writes it when the state changes.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct JobStatus {
     /// The job's state.
@@ -200,7 +201,8 @@ impl CheckpointPointer {
     }
 }
 
-/// How a job ended: `jobs/<job>/result`, which is all that is kept of it.
+/// The final result of a job, stored at `jobs/<job>/result`. It is the only document retained after the job
+/// ends.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct JobResult {
     /// A terminal state.

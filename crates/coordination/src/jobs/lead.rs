@@ -1,7 +1,8 @@
-//! What the leader does with jobs.
+//! The leader's operations on job documents.
 //!
-//! Invariant: each write is guarded by the epoch and made at the versions that this leader knows; a checkpoint pointer never goes
-//! back. The leader is the only writer of what it writes here, but for a hand with a shell: what that has written is replaced.
+//! Invariants: each write is fenced by the epoch, and conditional on the versions that this leader knows. A
+//! checkpoint pointer never moves backwards. The leader is the only writer of these documents; manual edits,
+//! such as from a ZooKeeper shell, are overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,16 +18,16 @@ use crate::error::{Error, Result};
 use crate::guard::Write;
 use crate::layout::{JobPart, checked};
 
-/// How often a write is made anew because a foreign hand has changed the document.
+/// Maximum number of attempts of a write whose document was modified externally.
 const ATTEMPTS: usize = 5;
 
-/// What a request has besides its operations.
+/// Size of a request in addition to its operations.
 const REQUEST_OVERHEAD: usize = 1024;
 
-/// Results that are asked for at once.
+/// Number of job results that are requested at once.
 const BATCH: usize = 256;
 
-/// What is known of a job's znodes.
+/// The cached znode versions and checkpoint pointer of a job.
 #[derive(Debug, Default)]
 pub(crate) struct JobCache {
     versions: BTreeMap<JobPart, i32>,
@@ -107,7 +108,7 @@ struct Text {
     version: Option<i32>,
 }
 
-/// What became of a checkpoint pointer.
+/// The outcome of updating a checkpoint pointer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moved {
     /// It was written.
@@ -185,7 +186,7 @@ impl Leadership {
                     if batch.iter().any(|(_, texts)| texts.values().any(wished)) {
                         return Err(Error::Changed { path });
                     }
-                    tracing::warn!("{path} was changed by a foreign hand, and is replaced");
+                    tracing::warn!("{path} was modified externally; overwriting it");
                     last = Some(path);
                 }
                 Err(error) => return Err(error),
@@ -239,9 +240,9 @@ impl Leadership {
                 None => Write::Create { path, data },
             };
             cache.versions.remove(&JobPart::Spec);
-            match self.write("put a job's spec back", &[write]).await {
+            match self.write("restore a job's spec", &[write]).await {
                 Ok(()) => return Ok(true),
-                Err(Error::Changed { path }) => tracing::warn!("{path} was changed by a foreign hand again"),
+                Err(Error::Changed { path }) => tracing::warn!("{path} was modified externally again"),
                 Err(error) => return Err(error),
             }
         }
@@ -258,7 +259,7 @@ impl Leadership {
         checked("job id", job)?;
         let path = self.cluster().layout().job_document(job, JobPart::Checkpoint);
         let invalid = |reason: &str| Error::InvalidDocument { scope: path.clone(), reason: reason.into() };
-        let Some(new) = pointer.latest() else { return Err(invalid("it names no checkpoint")) };
+        let Some(new) = pointer.latest() else { return Err(invalid("it lists no checkpoint")) };
         if !pointer.retained.is_sorted_by(|a, b| a < b) {
             return Err(invalid("the ids of the retained checkpoints are not in order"));
         }
@@ -296,7 +297,7 @@ impl Leadership {
                     cache.checkpoint = Some(Versioned { value: pointer.clone(), version });
                     return Ok(Moved::Written);
                 }
-                Err(Error::Changed { path }) => tracing::warn!("{path} was changed by a foreign hand"),
+                Err(Error::Changed { path }) => tracing::warn!("{path} was modified externally"),
                 Err(error) => return Err(error),
             }
         }
@@ -320,7 +321,7 @@ impl Leadership {
         let layout = self.cluster().layout();
         let path = layout.job_document(job, JobPart::Result);
         if !result.state.is_terminal() {
-            let reason = format!("{} is no state in which a job ends", result.state);
+            let reason = format!("{} is not a terminal job state", result.state);
             return Err(Error::InvalidDocument { scope: path, reason });
         }
         let data = encode(&path, result)?;
@@ -369,7 +370,7 @@ impl Leadership {
                     return Ok(());
                 }
                 Err(Error::Changed { path }) => {
-                    tracing::warn!("{path} was changed by a foreign hand");
+                    tracing::warn!("{path} was modified externally");
                     // An old result that cannot be removed keeps no job from ending.
                     prune = path.starts_with(&format!("{}/", layout.job(job))) && prune;
                 }

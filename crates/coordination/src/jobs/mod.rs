@@ -1,17 +1,17 @@
-//! Jobs: what is to run, what runs where, and what has become of it.
+//! Stores jobs in ZooKeeper: their definitions, assignments, status and results.
 //!
-//! A job is a znode below `jobs`, under its id, with a document for each thing that somebody says of it. Clients submit and cancel
-//! ([`JobStore`]); the leader assigns, reports, moves the checkpoint pointer and ends jobs, all through its
-//! [`crate::election::Leadership`]; everybody can look ([`JobsView`]).
+//! A job is a znode below `jobs`, named by its id, with one child document per concern. Clients submit and
+//! cancel jobs ([`JobStore`]). The leader assigns them, reports their status, moves the checkpoint pointer
+//! and ends them, all through its [`crate::election::Leadership`]. Any process can watch them ([`JobsView`]).
 //!
-//! When a job ends, one transaction puts its result in the place of all its other documents. Results are bounded: the oldest goes when
-//! a new one would be one too many. As long as its result is kept, a job's id is not run again.
+//! When a job ends, one transaction replaces all its documents with its result. The number of results is
+//! bounded, and the oldest is evicted first. A job id is not run again while its result is retained.
 //!
-//! - `document`: what the documents hold
-//! - `store`: what clients do
-//! - `lead`: what the leader does
-//! - `results`: which results are kept
-//! - `view`: all jobs, as they change
+//! - `document`: the document types
+//! - `store`: client operations
+//! - `lead`: leader operations
+//! - `results`: retention of results
+//! - `view`: a live view of all jobs
 
 mod document;
 mod lead;

@@ -1,11 +1,12 @@
-//! Which results are kept: the newest. Only the leader writes any, so it knows them all once it has read them.
+//! Retains the newest job results and evicts older ones. Only the leader writes results, so it knows them all
+//! after reading them once.
 
 use std::collections::BTreeSet;
 
-/// So many results are kept.
+/// Maximum number of retained job results.
 pub const MAX_RESULTS: usize = 1000;
 
-/// One transaction removes no more than these; the next go on.
+/// Maximum number of results that one transaction removes. Later transactions remove the rest.
 const MAX_REMOVED: usize = 20;
 
 /// The results that are kept, by the time at which their jobs ended; `None` before they were read.

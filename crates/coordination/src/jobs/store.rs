@@ -1,6 +1,6 @@
-//! What clients do with jobs.
+//! Client operations on jobs: submission and changes of the desired state.
 //!
-//! Invariant: a job's id is one job for ever, or as long as its result is kept: submitting it again is no second job.
+//! Invariant: a job id identifies one job for as long as its result is retained, so submission is idempotent.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,13 +17,13 @@ use crate::document::{encode, encode_large, read};
 use crate::error::{Error, Result};
 use crate::layout::{JobPart, checked};
 
-/// Jobs that are there at most, ended ones included.
+/// Maximum number of jobs, including ended ones.
 pub const MAX_JOBS: usize = 10_000;
 
-/// How often a write is tried anew because somebody else came first.
+/// Maximum number of attempts of a write that conflicts with concurrent writes.
 const ATTEMPTS: usize = 20;
 
-/// What became of a submission.
+/// The outcome of a job submission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Submitted {
     /// The job is new.
@@ -138,7 +138,7 @@ impl JobStore {
     /// Writes what `wish` makes of what is wanted (`None`: nobody knows); it refuses to when the job is being canceled.
     async fn write_desired(&self, job: &str, wish: &Wish<'_>) -> Result<()> {
         checked("job id", job)?;
-        let mut attempt = Attempt::new(format!("write what is wanted of job {job}"));
+        let mut attempt = Attempt::new(format!("write the desired state of job {job}"));
         let ended = self.try_desire(job, wish, &mut attempt.unsure).await;
         attempt.outcome(ended)
     }
@@ -213,10 +213,10 @@ impl JobStore {
     }
 }
 
-/// What is to be wanted, by what is; `None` for what cannot be.
+/// Computes the new desired state from the current one. It returns `None` if the change is not allowed.
 type Wish<'a> = dyn Fn(Option<Desired>) -> Option<Desired> + Sync + 'a;
 
-/// A write that is tried until its outcome is known.
+/// A write that is retried until its outcome is known.
 struct Attempt {
     operation: String,
     began: Instant,

@@ -1,6 +1,6 @@
-//! All jobs, as they change.
+//! A continuously updated view of all jobs.
 //!
-//! Invariant: of a document that cannot be read, the last good content stays, and the problem is shown.
+//! Invariant: for an unreadable document, the last valid content is retained, and the problem is reported.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::follow::{Fold, Followed, follow};
 use crate::layout::JobPart;
 
-/// A job's documents, as far as they are there: all but the result before it has ended, the result alone afterwards.
+/// The existing documents of a job: all but the result before it ends, and only the result afterwards.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Job {
     /// What is to run.
@@ -60,7 +60,7 @@ impl Job {
                 self.problems.remove(&part);
             }
             Err(reason) => {
-                tracing::warn!("a job's {part} is ignored, what it held before stays in force: {reason}");
+                tracing::warn!("ignoring a job's {part}; its previous content stays in effect: {reason}");
                 self.problems.insert(part, reason);
             }
         }
@@ -181,7 +181,7 @@ mod tests {
         see(&mut view, "j1/desired", Some("running please"));
         let job = view.job("j1").expect("there");
         assert_eq!(job.desired.as_ref().map(|desired| desired.version), Some(3));
-        assert!(job.problems[&JobPart::Desired].contains("no JSON"));
+        assert!(job.problems[&JobPart::Desired].contains("not valid JSON"));
         see(&mut view, "j1/desired", Some(r#"{"v":1,"state":"running"}"#));
         assert_eq!(view.job("j1").expect("there").problems.len(), 0);
         assert_eq!(view.live().count(), 0, "it was not submitted");

@@ -92,7 +92,7 @@ fn a_spoilt_document_is_ignored_and_repaired() {
         store.zookeeper().set(&path, "threshold=6", None).await.unwrap();
         let followed = store.find(&rules).await.unwrap().followed();
         assert_eq!(followed.in_force().unwrap().data, json!({"threshold": 5}));
-        assert!(followed.problem().unwrap().contains("revision 1 stays in force"));
+        assert!(followed.problem().unwrap().contains("revision 1 stays in effect"));
         store.write(&rules, edit(json!({"threshold": 7})), &BTreeSet::new()).await.unwrap();
         let followed = store.find(&rules).await.unwrap().followed();
         assert_eq!((followed.in_force().unwrap().revision, followed.problem()), (2, None));

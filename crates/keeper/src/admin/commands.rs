@@ -1,4 +1,4 @@
-//! The admin server's commands, with the fields that ZooKeeper 3.9 gives.
+//! The AdminServer's commands, with the same response fields as ZooKeeper 3.9.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ pub const COMMANDS: [&[&str]; 28] = [
     &["zabstate"],
 ];
 
-/// Commands that a member of an ensemble answers while it serves nobody.
+/// Commands that an ensemble member answers even while it is not serving clients.
 const NEEDS_NOTHING: [&str; 6] =
     ["environment", "get_trace_mask", "monitor", "set_trace_mask", "system_properties", "zabstate"];
 

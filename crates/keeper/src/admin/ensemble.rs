@@ -1,4 +1,4 @@
-//! The admin server's commands that tell of an ensemble.
+//! The AdminServer commands that report on the ensemble.
 
 use std::sync::atomic::Ordering;
 

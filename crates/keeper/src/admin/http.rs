@@ -1,6 +1,7 @@
-//! HTTP around the commands: ZooKeeper's paths, on a thread of its own.
+//! The AdminServer's HTTP server, with ZooKeeper's routes. It runs on its own thread.
 //!
-//! Nothing here touches the core but by asking it, so that a slow or hostile HTTP client costs the server's clients nothing.
+//! It accesses the core only by sending it queries, so a slow or hostile HTTP client does not affect
+//! ZooKeeper clients.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -31,14 +32,17 @@ use crate::metrics::{self, figures::StorageFigures};
 use crate::server::{CoreHandle, ServerError};
 use crate::storage::{self, Compression, RealDisk};
 
-/// Snapshots may come this many times as often as the interval between restores says: ZooKeeper 3.9 reads the one setting in different units.
+/// Snapshots are allowed this many times as often as restores, because ZooKeeper 3.9 reads the same rate
+/// limit setting in different units for each.
 const SNAPSHOTS_FASTER: u32 = 1000;
 
-/// Why a member of an ensemble does not take a snapshot: the others would go on with what they have, and all would differ.
-const IS_MEMBER: &str = "this server is a member of an ensemble, and the others would keep what they have: stop all members, restore the \
-                         same backup to the data directory of each one (streamkeeper zk restore BACKUP --data-dir DIR), and start them again";
+/// The error for a restore on an ensemble member. The other members would keep their data, and the replicas
+/// would diverge.
+const IS_MEMBER: &str = "this server is a member of an ensemble, and the other members would keep their data: stop all \
+ members, restore the same backup to the data directory of each one (streamkeeper zk restore BACKUP \
+ --data-dir DIR), and start them again";
 
-/// So that HTTP clients leave files for the server's own clients.
+/// Limits HTTP connections, so that file descriptors remain for ZooKeeper clients.
 const LIMITS: http::Limits = http::Limits { connections: 100, idleness: None, body: None, always: &[] };
 
 /// How to run the admin server.
@@ -63,11 +67,11 @@ pub struct AdminOptions {
 }
 
 impl AdminOptions {
-    /// What `max_restore_bytes` is unless something else is asked for.
+    /// The default of `max_restore_bytes`.
     pub const MAX_RESTORE_BYTES: u64 = 16 << 30;
 }
 
-/// How to run the endpoint for Prometheus.
+/// The options of the Prometheus endpoint.
 #[derive(Debug, Clone)]
 pub struct MetricsOptions {
     /// Where to listen: the first of these that can be.
@@ -201,7 +205,7 @@ struct Admin {
     limits: Mutex<Limits>,
 }
 
-/// When the commands that cost much ran last.
+/// When each rate-limited command last ran.
 #[derive(Default)]
 struct Limits {
     snapshot: Option<Instant>,
@@ -237,7 +241,7 @@ async fn run_get(
         },
         "restore" => json_answer((
             StatusCode::METHOD_NOT_ALLOWED,
-            commands::failure(command, "restore takes a snapshot by POST"),
+            commands::failure(command, "restore requires a POST request with a snapshot"),
         )),
         command => {
             let (core, info) = (admin.core.clone(), admin.info.clone());
@@ -268,7 +272,7 @@ async fn run_post(
         },
         Some(command) => json_answer((
             StatusCode::METHOD_NOT_ALLOWED,
-            commands::failure(command, &format!("{command} is asked by GET")),
+            commands::failure(command, &format!("{command} requires a GET request")),
         )),
         None => json_answer((StatusCode::OK, commands::failure(&name, &format!("Unknown command: {name}")))),
     }
@@ -380,7 +384,7 @@ impl Admin {
                 Ok(snapshot) => {
                     core.restore(snapshot.tree, snapshot.sessions)?.map_err(|error| error.to_string())
                 }
-                Err(_) if reader.limit() == 0 => Err("the snapshot is too long".to_owned()),
+                Err(_) if reader.limit() == 0 => Err("the snapshot is too large".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
             let mut figures = metrics::figures::lock(&figures);
@@ -426,8 +430,7 @@ fn take_snapshot(
     info: &ServerInfo,
     compression: Compression,
 ) -> Result<(i64, PathBuf), String> {
-    let directory =
-        info.data_dir.as_deref().ok_or("this server keeps everything in memory: there is no directory")?;
+    let directory = info.data_dir.as_deref().ok_or("this server runs in memory and has no data directory")?;
     let ((frozen, sessions), figures) = core
         .ask(|core| (core.freeze(), core.counters().figures.storage.clone()))
         .ok_or("the server has stopped")?;

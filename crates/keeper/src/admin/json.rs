@@ -1,4 +1,4 @@
-//! JSON laid out as ZooKeeper lays it out (Jackson's default pretty printer): `"name" : value`, arrays on one line.
+//! Formats JSON like ZooKeeper (Jackson's default pretty printer): `"name" : value`, with arrays on one line.
 
 use serde_json::Value;
 

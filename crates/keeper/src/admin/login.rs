@@ -1,7 +1,9 @@
-//! Who may have all znodes at once, or replace them: `snapshot` and `restore` pass over the lists of permissions below the root.
+//! Authorizes the AdminServer's `snapshot` and `restore` commands, which read or replace all znodes and
+//! bypass the ACLs below the root.
 //!
-//! Apache asks for all permissions at `/` alone, where usually everybody has them, and takes any name for a login. Here that does only on the
-//! same machine, and while no znode is kept from anybody. All others must be somebody whom the server knows.
+//! Apache ZooKeeper requires only all permissions on `/`, which is usually open to everyone, and accepts any
+//! user name. Here that suffices only for local clients, and only while no znode has a restrictive ACL. All
+//! other clients must authenticate as a user that the server knows.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -17,13 +19,14 @@ use crate::authentication::Authentication;
 use crate::core::Core;
 use crate::proto::Code;
 
-/// What to do, for who is refused.
-const WHO: &str = "log in as the super user (DigestAuthenticationProvider.superDigest), a SASL user (Authorization: sasl USER:PASSWORD), by a \
-                   certificate (admin.needClientAuth), or as somebody whom the ACL of / names";
+/// The remedy that is shown to a rejected client.
+const WHO: &str = "authenticate as the super user (DigestAuthenticationProvider.superDigest), as a SASL user \
+ (Authorization: sasl USER:PASSWORD), with a client certificate (admin.needClientAuth), or as a user \
+ that the ACL of / lists";
 
 const ALL: [i32; 5] = [perms::READ, perms::WRITE, perms::CREATE, perms::DELETE, perms::ADMIN];
 
-/// Who a client is by its connection.
+/// The identities that a client has through its connection.
 pub(super) struct Client {
     /// Its address, and whom its certificate names.
     ids: Vec<Id>,
@@ -59,7 +62,7 @@ impl<S: Sync> FromRequestParts<S> for Client {
     }
 }
 
-/// Why somebody gets nothing.
+/// Why a request was not authenticated or authorized.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     /// The login is wrong, or there is no such way to log in.
@@ -87,9 +90,9 @@ pub(super) fn judge(core: &Core, client: &Client, authorization: &str) -> Result
     let is_known = ids.iter().chain(&client.ids).any(|id| matches!(&*id.scheme, "super" | "sasl" | "x509"));
     match skip_acl || is_named || is_known {
         true => Ok(()),
-        false if !client.is_local => refused(&format!(": from another machine {WHO}")),
+        false if !client.is_local => refused(&format!(": remote clients must {WHO}")),
         false if core.tree().has_private_znodes() => {
-            refused(&format!(": some znodes are not for everybody; {WHO}"))
+            refused(&format!(": some znodes have restrictive ACLs; {WHO}"))
         }
         false => Ok(()),
     }

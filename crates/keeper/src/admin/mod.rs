@@ -1,9 +1,10 @@
-//! The admin server: ZooKeeper's commands over HTTP, with its names and fields, and the figures for Prometheus.
+//! The AdminServer: ZooKeeper's commands over HTTP, with the same names and fields, and the Prometheus
+//! endpoint.
 //!
-//! - [`commands`]: what each command answers, as JSON; pure
-//! - `ensemble`: those that tell of an ensemble
-//! - `http`: the server around them, `snapshot` and `restore` included
-//! - `login`: who may ask for these two
+//! - [`commands`]: each command's JSON response; pure
+//! - `ensemble`: the commands that report on the ensemble
+//! - `http`: the HTTP server, including `snapshot` and `restore`
+//! - `login`: authorization for these two commands
 
 pub mod commands;
 mod ensemble;

@@ -1,4 +1,4 @@
-//! What is measured. All data is of [`DATA_BYTES`].
+//! The benchmark cases. Every znode's data has [`DATA_BYTES`] bytes.
 
 use std::time::{Duration, Instant};
 
@@ -12,14 +12,14 @@ use crate::proto::{ReplyHeader, Request, op, xid};
 
 /// Bytes of a znode's data.
 pub(super) const DATA_BYTES: usize = 100;
-/// Znodes that are read and set.
+/// Number of znodes that are read and written.
 const KEYS: u64 = 1000;
 /// Children of the znode that is listed.
 const CHILDREN: usize = 20;
 
 static DATA: [u8; DATA_BYTES] = [b'x'; DATA_BYTES];
 
-/// A case.
+/// A benchmark case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Case {
     /// Persistent znodes.
@@ -152,7 +152,7 @@ fn clean_up(server: &str, created: &[u64]) -> Result<()> {
     Ok(())
 }
 
-/// The requests of the cases that are closed loops.
+/// Generates the requests of the closed-loop cases.
 struct Cases {
     case: Case,
     random: u64,

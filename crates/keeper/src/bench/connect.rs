@@ -1,4 +1,4 @@
-//! Sessions opened and closed: each slot connects, greets, closes its session, and begins anew.
+//! The session benchmark: each slot repeatedly connects, opens a session, and closes it.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};

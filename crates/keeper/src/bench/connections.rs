@@ -1,4 +1,5 @@
-//! Many connections in one non-blocking loop, so that the load takes little of the machine that it shares with the server.
+//! Drives many connections in one non-blocking loop, so that the load generator uses little of the machine
+//! that it shares with the server.
 
 use std::io::{self, Read, Write as _};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::client::Wire;
 use crate::jute::Write;
 use crate::proto::ConnectRequest;
 
-/// Session timeout asked for: long enough for a connection that a case leaves idle.
+/// The requested session timeout. It is long enough for a connection that a case leaves idle.
 pub(super) const SESSION_TIMEOUT_MS: i32 = 40_000;
 
 /// Frames to send.
@@ -91,7 +92,7 @@ impl Inbox {
             let mut at = 0;
             while let Some(length) = self.bytes[at..self.filled].first_chunk() {
                 let length = usize::try_from(i32::from_be_bytes(*length))
-                    .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "negative length of a frame"))?;
+                    .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "negative frame length"))?;
                 let Some(whole) = self.bytes[at..self.filled].get(4..4 + length) else { break };
                 frame(whole);
                 at += 4 + length;

@@ -1,4 +1,4 @@
-//! Closed loops: each connection keeps `depth` operations under way for as long as the case is measured.
+//! Closed-loop load: each connection keeps `depth` operations in flight while the case is measured.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::proto::ReplyHeader;
 
 /// Time before measuring, for caches and compilers to warm up.
 const RAMP: Duration = Duration::from_millis(500);
-/// How long the last answers may take.
+/// How long to wait for the last responses.
 const DRAIN: Duration = Duration::from_secs(20);
 
 /// Requests of a case.
@@ -29,7 +29,7 @@ pub(super) trait Load {
     }
 }
 
-/// What was measured of one case.
+/// The measurements of one case.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Measured {
     /// Operations done.
@@ -97,7 +97,7 @@ impl<'a> Clock<'a> {
     }
 }
 
-/// An operation under way.
+/// An operation in flight.
 struct Pending {
     xid: i32,
     since: Instant,

@@ -1,4 +1,4 @@
-//! What the figures were measured on.
+//! Describes the machine on which the benchmark runs.
 
 use std::fs::File;
 use std::io::Write;

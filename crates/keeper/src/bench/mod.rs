@@ -1,8 +1,9 @@
-//! A load generator for ZooKeeper servers: ours, and another one beside it in the same run.
+//! A load generator for ZooKeeper servers, which compares this server with another one in the same run.
 //!
-//! Both servers are started from a command ([`Options::server`], [`Options::against`]) on empty directories, and take turns case by
-//! case, so that both see the same machine. The load is one thread around `poll`, raw frames in and out; what is measured of the
-//! server is its own CPU time and memory, as `/proc` tells them of the processes of the command.
+//! Both servers are started by a command ([`Options::server`], [`Options::against`]) on empty directories,
+//! and alternate case by case, so that both run under the same conditions. The load comes from one thread
+//! around `poll` that sends and receives raw frames. The server's CPU time and memory are read from `/proc`
+//! for the command's processes.
 
 mod cases;
 mod connect;
@@ -43,7 +44,7 @@ pub struct Options {
     pub znodes: Option<usize>,
 }
 
-/// Why nothing could be measured.
+/// Why the benchmark failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// A file or a socket failed.
@@ -53,7 +54,7 @@ pub enum Failure {
     #[error("{0}")]
     Client(#[from] crate::client::Error),
     /// The server does not start.
-    #[error("the server does not start: {reason}\n  command: {command}\n  its output: {}", log.display())]
+    #[error("the server failed to start: {reason}\n  command: {command}\n  its output: {}", log.display())]
     Start {
         /// What was run.
         command: String,
@@ -63,16 +64,16 @@ pub enum Failure {
         reason: String,
     },
     /// The server has ended.
-    #[error("it ended with {0}")]
+    #[error("it exited with {0}")]
     Ended(std::process::ExitStatus),
     /// The server closed a connection.
     #[error("the server closed a connection in the middle of a case")]
     Closed,
     /// Requests stayed without an answer.
-    #[error("{0} requests had no answer within 20 s")]
+    #[error("{0} requests got no response within 20 s")]
     Silent(usize),
     /// An answer to another request than the oldest.
-    #[error("the server answered request {got} where {wanted} was due")]
+    #[error("the server responded to request {got}, expected {wanted}")]
     Disorder {
         /// The answer's number.
         got: i32,
@@ -80,7 +81,7 @@ pub enum Failure {
         wanted: i32,
     },
     /// The server refused what a case needs.
-    #[error("{} was refused with error {err}", crate::proto::op::name(*.op))]
+    #[error("{} failed with error {err}", crate::proto::op::name(*.op))]
     Refused {
         /// The request's type.
         op: i32,
@@ -91,7 +92,7 @@ pub enum Failure {
 
 type Result<T> = std::result::Result<T, Failure>;
 
-/// Starts of which the median of exec to first create is taken.
+/// Number of server starts from which the median time from exec to the first create is computed.
 const STARTS: usize = 3;
 
 /// One case, measured on one server.
@@ -157,7 +158,7 @@ pub fn run(options: &Options, out: &mut dyn Write) -> Result<()> {
     Ok(())
 }
 
-/// How a server came up, and its memory.
+/// A server's startup time and memory use.
 #[derive(Debug, Clone, Default)]
 struct Started {
     first_create: Duration,

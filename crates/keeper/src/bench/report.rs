@@ -1,4 +1,4 @@
-//! The tables.
+//! Prints the benchmark results as tables.
 
 use std::io::{Result, Write};
 use std::time::Duration;
@@ -24,7 +24,10 @@ pub(super) fn heading(
         options.seconds
     )?;
     if versions.len() > 1 {
-        writeln!(out, "x: B's time or CPU over A's, or A's operations over B's: above 1, A is better")?;
+        writeln!(
+            out,
+            "x: the ratio of B's time or CPU to A's, or of A's operations to B's; above 1, A is better"
+        )?;
     }
     Ok(())
 }
@@ -89,7 +92,7 @@ pub(super) fn row(
         if row.measured.refused.0 > 0 {
             let (count, err) = row.measured.refused;
             let code = Code::from_int(err).map_or_else(|| err.to_string(), |code| code.to_string());
-            writeln!(out, "           {count} operations were refused: {code}")?;
+            writeln!(out, "           {count} operations were rejected: {code}")?;
         }
     }
     out.flush()

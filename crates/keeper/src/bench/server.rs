@@ -1,4 +1,4 @@
-//! A server under test: started from a command, watched through `/proc`, stopped in the end.
+//! A server under test, which is started by a command, monitored through `/proc`, and stopped at the end.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -9,9 +9,9 @@ use super::{Failure, Result};
 use crate::acl::OPEN_ACL_UNSAFE;
 use crate::client::{Client, Create, Options, Wire};
 
-/// How long a server may take until it answers.
+/// How long a server may take to start responding.
 const START_WITHIN: Duration = Duration::from_secs(60);
-/// `/proc` counts CPU time in these.
+/// The unit of CPU time in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// A running server.

@@ -1,8 +1,9 @@
-//! The keys of `zoo.cfg` as data: what may be given, what it is when it is not given, and what it does.
+//! Declares the keys of `zoo.cfg`: their allowed values, defaults and descriptions.
 //!
-//! Reading, `streamkeeper config keys` and the tables of the manual take it from here. Keys that have no effect are in `idle`.
+//! The parser, `streamkeeper config keys` and the tables in the manual are derived from these declarations.
+//! Keys that have no effect are in `idle`.
 
-/// A key of `zoo.cfg`.
+/// The declaration of a `zoo.cfg` key.
 #[derive(Debug, Clone, Copy)]
 pub struct Declared {
     /// Its name. An `N` or a `*` at its end stands for anything.
@@ -13,7 +14,7 @@ pub struct Declared {
     pub help: &'static str,
 }
 
-/// What the value of a key has to be, and its default.
+/// The type, range and default of a key's value.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
     /// `true` or `false`.
@@ -63,7 +64,7 @@ impl Declared {
     }
 }
 
-/// All that have an effect, with the heading of each list in the manual.
+/// All keys that have an effect, grouped under their headings in the manual.
 pub const DECLARED: &[(&str, &[Declared])] = &[
     ("a server", SERVER),
     ("limits", LIMITS),
@@ -74,12 +75,12 @@ pub const DECLARED: &[(&str, &[Declared])] = &[
     ("prometheus", PROMETHEUS),
 ];
 
-/// Where it is, and whom it serves.
+/// Directories, ports, and session settings.
 const SERVER: &[Declared] = &[
-    key("dataDir", Other("must be set"), "where snapshots are, and the file `myid`"),
-    key("dataLogDir", Other("`dataDir`"), "where the transaction log is"),
-    port("clientPort", "none", "where clients connect. This or `secureClientPort` must be set"),
-    port("secureClientPort", "none", "where clients connect by TLS; no `serverCnxnFactory` is needed"),
+    key("dataDir", Other("must be set"), "directory for snapshots and the file `myid`"),
+    key("dataLogDir", Other("`dataDir`"), "directory for the transaction log"),
+    port("clientPort", "none", "port for client connections. This or `secureClientPort` must be set"),
+    port("secureClientPort", "none", "port for TLS client connections; no `serverCnxnFactory` is needed"),
     key("clientPortAddress", Other("all addresses"), "the address of `clientPort`"),
     key("secureClientPortAddress", Other("all addresses"), "the address of `secureClientPort`"),
     key(
@@ -87,61 +88,70 @@ const SERVER: &[Declared] = &[
         Limit(-1),
         "how many connections may wait to be accepted; -1: 128 (Apache: 50)",
     ),
-    key("clientTcpKeepAlive", Flag(false), "clients' sockets have TCP keep-alive"),
+    key("clientTcpKeepAlive", Flag(false), "enable TCP keep-alive on client sockets"),
     key(
         "tickTime",
         Number(3000, 1, INT / 20),
         "ms; the unit of session timeouts, `initLimit` and `syncLimit`",
     ),
-    key("minSessionTimeout", Number(-1, -1, INT), "ms that a session has at least; -1: 2 ticks"),
-    key("maxSessionTimeout", Number(-1, -1, INT), "ms that a session has at most; -1: 20 ticks"),
+    key("minSessionTimeout", Number(-1, -1, INT), "minimum session timeout in ms; -1: 2 ticks"),
+    key("maxSessionTimeout", Number(-1, -1, INT), "maximum session timeout in ms; -1: 20 ticks"),
     key(
         "4lw.commands.whitelist",
         Other("[these](#four-letter-words)"),
-        "which four-letter words are answered; Apache: `srvr`",
+        "which four-letter words are enabled; Apache: `srvr`",
     ),
     key("extendedTypesEnabled", Flag(true), "nodes may have a TTL; Apache: false"),
     key(
         "emulate353TTLNodes",
         Flag(false),
-        "`true` is refused: TTL nodes as 3.5.3 wrote them are not understood",
+        "`true` is rejected: the TTL node format of 3.5.3 is not supported",
     ),
     key(
         "znode.container.checkIntervalMs",
         Number(60_000, 1, INT),
-        "how often containers and TTL nodes are looked at",
+        "how often containers and TTL nodes are checked for expiry",
     ),
     key(
         "znode.container.maxPerMinute",
         Number(10_000, 1, INT),
-        "how many containers and TTL nodes go a minute",
+        "maximum number of containers and TTL nodes deleted per minute",
     ),
     key(
         "znode.container.maxNeverUsedIntervalMs",
         Limit(0),
-        "when a container goes that never had a child; 0: never",
+        "how long until a container that never had a child is deleted; 0: never",
     ),
-    key("enforceQuota", Flag(false), "hard quotas refuse writes"),
-    key("audit.enable", Flag(false), "an audit log; see [Security](#security)"),
+    key("enforceQuota", Flag(false), "reject writes that exceed a hard quota"),
+    key("audit.enable", Flag(false), "enable the audit log; see [Security](#security)"),
 ];
 
-/// What one client or all may take.
+/// Resource limits, per client and in total.
 const LIMITS: &[Declared] = &[
     key("maxClientCnxns", Limit(60), "connections from one address; 0: no limit"),
     key("maxCnxns", Limit(0), "connections to each port; 0: no limit"),
-    key("jute.maxbuffer", Number(0xf_ffff, 1, INT), "bytes of a request"),
+    key("jute.maxbuffer", Number(0xf_ffff, 1, INT), "maximum size of a request in bytes"),
     key(
         "globalOutstandingLimit",
         Number(1000, 1, INT),
-        "unanswered requests **of each connection**, where Apache counts all together: the server stops reading from a client with that many",
+        "maximum outstanding requests **per connection** (Apache counts all connections together); \
+         the server stops reading from a client at this limit",
     ),
     key(
         "requestThrottleLimit",
         Limit(0),
-        "as `globalOutstandingLimit`, also **of each connection**: the smaller one counts; 0: no limit",
+        "like `globalOutstandingLimit`, also **per connection**; the smaller one applies; 0: no limit",
     ),
-    key("largeRequestMaxBytes", Number(100 << 20, 1, LONG), "bytes of all large requests at work"),
-    key("largeRequestThreshold", Limit(-1), "from how many bytes a request is large; -1: none is"),
+    key(
+        "largeRequestMaxBytes",
+        Number(100 << 20, 1, LONG),
+        "maximum total bytes of large requests in progress",
+    ),
+    key(
+        "largeRequestThreshold",
+        Limit(-1),
+        "size in bytes from which a request counts as large; -1: none does",
+    ),
     key(
         "nio.sessionlessCnxnTimeout",
         Number(10_000, 0, LONG),
@@ -150,26 +160,26 @@ const LIMITS: &[Declared] = &[
     key(
         "connectionMaxTokens",
         Limit(0),
-        "new sessions need tokens, of which there are so many; 0: they need none",
+        "size of the token bucket that throttles new sessions; 0: no throttling",
     ),
-    key("connectionTokenFillTime", Number(1, 0, LONG), "ms between new tokens for sessions"),
-    key("connectionTokenFillCount", Number(1, 0, INT), "how many new tokens for sessions come at once"),
+    key("connectionTokenFillTime", Number(1, 0, LONG), "ms between refills of the token bucket"),
+    key("connectionTokenFillCount", Number(1, 0, INT), "number of tokens added per refill"),
     key(
         "connectionFreezeTime",
         Number(-1, -1, LONG),
-        "ms between changes of how likely a new session is dropped; -1: none is dropped by chance",
+        "ms between adjustments of the probability of dropping a new session; -1: no random drops",
     ),
-    key("connectionDropIncrease", Share(0.02), "by how much it gets likelier that a new session is dropped"),
-    key("connectionDropDecrease", Share(0.002), "by how much it gets less likely"),
-    key("connectionDecreaseRatio", Share(0.0), "which share of the tokens must be there for that"),
-    key("connection_throttle_weight_enabled", Flag(false), "sessions cost different numbers of tokens"),
-    key("connection_throttle_global_session_weight", Number(3, 0, INT), "the tokens of a new session"),
+    key("connectionDropIncrease", Share(0.02), "step by which the drop probability increases"),
+    key("connectionDropDecrease", Share(0.002), "step by which the drop probability decreases"),
     key(
-        "connection_throttle_renew_session_weight",
-        Number(2, 0, INT),
-        "the tokens of a session that is renewed",
+        "connectionDecreaseRatio",
+        Share(0.0),
+        "fraction of the tokens that must be available for a decrease",
     ),
-    key("connection_throttle_local_session_weight", Number(1, 0, INT), "the tokens of a local session"),
+    key("connection_throttle_weight_enabled", Flag(false), "sessions cost different numbers of tokens"),
+    key("connection_throttle_global_session_weight", Number(3, 0, INT), "token cost of a new session"),
+    key("connection_throttle_renew_session_weight", Number(2, 0, INT), "token cost of a renewed session"),
+    key("connection_throttle_local_session_weight", Number(1, 0, INT), "token cost of a local session"),
 ];
 
 /// Log and snapshots.
@@ -177,41 +187,51 @@ const FILES: &[Declared] = &[
     key(
         "snapCount",
         Number(100_000, i32::MIN as i64, INT),
-        "transactions between snapshots; not randomised, and 2 at least",
+        "transactions between snapshots; not randomized, and at least 2",
     ),
     key("snapSizeLimitInKb", Limit(4_194_304), "KiB of log between snapshots"),
-    key("txnLogSizeLimitInKb", Limit(-1), "KiB of a log file; -1: no limit"),
-    key("preAllocSize", Number(65_536, 0, LONG >> 10), "KiB by which a log file is extended ahead"),
-    key("autopurge.snapRetainCount", Number(3, i32::MIN as i64, INT), "how many snapshots stay, 3 at least"),
+    key("txnLogSizeLimitInKb", Limit(-1), "maximum size of a log file in KiB; -1: no limit"),
+    key("preAllocSize", Number(65_536, 0, LONG >> 10), "KiB preallocated at a time for a log file"),
+    key(
+        "autopurge.snapRetainCount",
+        Number(3, i32::MIN as i64, INT),
+        "number of snapshots to retain, at least 3",
+    ),
     key(
         "autopurge.purgeInterval",
         Other("1"),
-        "how often older ones are removed: hours, or with a unit (`30m`); `0`: never, which is Apache's default",
+        "how often older files are purged: hours, or with a unit (`30m`); `0`: never, which is \
+         Apache's default",
     ),
-    key("forceSync", Other("yes"), "only `no` lets writes be answered before they are on disk"),
-    key("fsync.warningthresholdms", Number(1000, 0, LONG), "a slower sync is told in the log"),
+    key("forceSync", Other("yes"), "only `no` lets writes be acknowledged before they are synced to disk"),
+    key("fsync.warningthresholdms", Number(1000, 0, LONG), "a slower sync is logged"),
     key("snapshot.compression.method", Other("none"), "`gz` or `snappy`"),
-    key("snapshot.trust.empty", Flag(false), "a log without a snapshot is trusted"),
-    key("digest.enabled", Flag(true), "log and snapshots have the tree's digest"),
-    key("closeSessionTxn.enabled", Flag(true), "the end of a session names the ephemerals that go"),
-    key("datadir.autocreate", Flag(true), "directories are made if they are missing"),
+    key("snapshot.trust.empty", Flag(false), "accept a transaction log without a snapshot"),
+    key("digest.enabled", Flag(true), "store the tree's digest in the log and in snapshots"),
+    key(
+        "closeSessionTxn.enabled",
+        Flag(true),
+        "a `closeSession` transaction lists the ephemerals that it deletes",
+    ),
+    key("datadir.autocreate", Flag(true), "create missing directories"),
     key(
         "db.autocreate",
         Flag(true),
-        "an empty `dataDir` is a new server; `false`: only with the file `initialize` in it",
+        "an empty `dataDir` starts a new database; `false`: only if it contains the file `initialize`",
     ),
 ];
 
-/// What only members of an ensemble have.
+/// Keys that apply only to members of an ensemble.
 pub(super) const ENSEMBLES: &[Declared] = &[
     key(
         "server.N",
         NONE,
-        "a member. A single line is a server by itself, whose client port is used if `clientPort` is not set. An even number of votes warns; ids \
-         or ports twice, and a list without this server's `myid`, are refused",
+        "a member. A single line is a standalone server, whose client port is used if `clientPort` \
+         is not set. An even number of voters causes a warning; duplicate ids or ports, and a list \
+         without this server's `myid`, are rejected",
     ),
-    key("group.N", NONE, "members that are counted together"),
-    key("weight.N", Other("1"), "how much a member's vote counts in its group"),
+    key("group.N", NONE, "a group of members in a hierarchical quorum"),
+    key("weight.N", Other("1"), "the weight of a member's vote in its group"),
     key("standaloneEnabled", Flag(true), "`false`: a single `server.N` line is an ensemble of one"),
     key(
         "reconfigEnabled",
@@ -221,198 +241,211 @@ pub(super) const ENSEMBLES: &[Declared] = &[
     key(
         "dynamicConfigFile",
         NONE,
-        "a file with the `server.N` lines. With `reconfigEnabled=true` they are written to `zoo.cfg.dynamic.<version>`, which `zoo.cfg` then names",
+        "a file with the `server.N` lines. With `reconfigEnabled=true` they are written to \
+         `zoo.cfg.dynamic.<version>`, to which `zoo.cfg` then refers",
     ),
     key(
         "initLimit",
         Number(10, 1, INT),
-        "ticks in which a member gets from the leader what it lacks. Apache insists that it is set",
+        "ticks allowed for a member to synchronize with the leader. Apache requires it to be set",
     ),
     key(
         "syncLimit",
         Number(5, 1, INT),
-        "ticks after which a silent member or leader is given up. Apache insists that it is set",
+        "ticks after which an unresponsive member or leader is dropped. Apache requires it to be set",
     ),
     key(
         "connectToLearnerMasterLimit",
         Limit(0),
-        "ticks in which a member connects to the leader; 0: `initLimit`",
+        "ticks allowed for a member to connect to the leader; 0: `initLimit`",
     ),
-    key("maxConcurrentSnapSyncs", Number(10, 1, INT), "how many members get a snapshot at once"),
+    key(
+        "maxConcurrentSnapSyncs",
+        Number(10, 1, INT),
+        "maximum number of members that receive a snapshot concurrently",
+    ),
     key(
         "maxConcurrentDiffSyncs",
         Number(100, 1, INT),
-        "how many members get transactions from the log at once",
+        "maximum number of members that receive transactions from the log concurrently",
     ),
-    key("electionAlg", Other("3"), "others are refused, as in Apache"),
-    key("cnxTimeout", Number(5000, 1, INT), "ms in which a connection for elections must come to be"),
+    key("electionAlg", Other("3"), "other values are rejected, as in Apache"),
+    key("cnxTimeout", Number(5000, 1, INT), "connect timeout for election connections, in ms"),
     key(
         "quorumCnxnTimeoutMs",
         Limit(-1),
-        "ms in which who has connected must say who it is; -1: `cnxTimeout`",
+        "ms within which a connecting server must identify itself; -1: `cnxTimeout`",
     ),
     key(
         "electionPortBindRetry",
         Number(3, 0, INT),
-        "how often an election port is tried whose address is not there yet; 0: until it is",
+        "attempts to bind an election port whose address is not available yet; 0: unlimited",
     ),
-    key("tcpKeepAlive", Flag(false), "connections for elections have TCP keep-alive"),
+    key("tcpKeepAlive", Flag(false), "enable TCP keep-alive on election connections"),
     key("quorumListenOnAllIPs", Flag(false), "listen for members on all addresses of the machine"),
     key(
         "multiAddress.enabled",
         Flag(false),
-        "members may have several addresses, with a vertical bar between them",
+        "members may have several addresses, separated by a vertical bar",
     ),
-    key("peerType", NONE, "the `server.N` line counts; a warning, if this says something else"),
-    key("leaderServes", Other("yes"), "only `no` keeps clients from the leader"),
-    key("localSessionsEnabled", Flag(false), "a new session is known to its server alone"),
+    key("peerType", NONE, "the `server.N` line takes precedence; a different value causes a warning"),
+    key("leaderServes", Other("yes"), "only `no` stops the leader from serving clients"),
+    key("localSessionsEnabled", Flag(false), "a new session is known only to its server"),
     key(
         "localSessionsUpgradingEnabled",
         Flag(false),
-        "a local session becomes one like others when it makes an ephemeral",
+        "a local session is upgraded to a global one when it creates an ephemeral",
     ),
     key(
         "readonlymode.enabled",
         Flag(false),
-        "a member without a leader serves clients that accept a read-only server, also without local sessions",
+        "a member without a leader serves read-only clients, even without local sessions",
     ),
     key(
         "observerMasterPort",
         Number(0, i32::MIN as i64, u16::MAX as i64),
-        "followers take [observers](#many-observers) on this port; 0: they do not",
+        "port on which followers accept [observers](#many-observers); 0: disabled",
     ),
     key(
         "syncEnabled",
         Flag(true),
-        "`false`: an observer stores nothing, also not the snapshot that a leader sends",
+        "`false`: an observer persists nothing, not even the snapshot that a leader sends",
     ),
     key(
         "observer.election.DelayMs",
         Number(200, 0, LONG),
-        "within this and `observer.reconnectDelayMs` together an observer that has lost its leader looks for another, each at its own moment",
+        "an observer that has lost its leader waits for a staggered delay of up to this plus \
+         `observer.reconnectDelayMs` before it looks for another",
     ),
     key("observer.reconnectDelayMs", Number(0, 0, LONG), "see `observer.election.DelayMs`"),
-    key("oraclePath", NONE, "see [two servers](#two-servers-and-an-oracle); refused together with `group.N`"),
-    key("sslQuorum", Flag(false), "connections to other members have [TLS](#security)"),
-    key("portUnification", Flag(false), "connections from other members may be without TLS"),
+    key(
+        "oraclePath",
+        NONE,
+        "see [two servers](#two-servers-and-an-oracle); cannot be combined with `group.N`",
+    ),
+    key("sslQuorum", Flag(false), "use [TLS](#security) for connections to other members"),
+    key("portUnification", Flag(false), "accept plaintext connections from other members as well as TLS"),
     key(
         "ssl.quorum.hostnameVerification",
         Flag(true),
-        "certificates of members that are connected to must be for their hosts",
+        "verify the host names in the certificates of members that this server connects to",
     ),
     key(
         "ssl.quorum.clientHostnameVerification",
         Flag(true),
-        "certificates of members that connect must be for their hosts",
+        "verify the host names in the certificates of members that connect to this server",
     ),
     key("ssl.quorum.*", NONE, "the other keys of `ssl.*`, for the ports between members"),
-    key(
-        "sslQuorumReloadCertFiles",
-        Flag(true),
-        "files of `ssl.quorum.*` that have changed count for new connections",
-    ),
-    key("quorum.auth.enableSasl", Flag(false), "members may prove who they are by SASL DIGEST-MD5"),
-    key("quorum.auth.learnerRequireSasl", Flag(false), "this member proves who it is to others"),
-    key("quorum.auth.serverRequireSasl", Flag(false), "other members must prove who they are"),
+    key("sslQuorumReloadCertFiles", Flag(true), "reload changed `ssl.quorum.*` files for new connections"),
+    key("quorum.auth.enableSasl", Flag(false), "members may authenticate with SASL DIGEST-MD5"),
+    key("quorum.auth.learnerRequireSasl", Flag(false), "this member authenticates to other members"),
+    key("quorum.auth.serverRequireSasl", Flag(false), "other members must authenticate"),
     key(
         "quorum.auth.server.saslLoginContext",
         Other("`QuorumServer`"),
-        "the section of the JAAS file with those who may connect",
+        "the JAAS section with the users that may connect",
     ),
     key(
         "quorum.auth.learner.saslLoginContext",
         Other("`QuorumLearner`"),
-        "the section of the JAAS file with this member's login",
+        "the JAAS section with this member's credentials",
     ),
 ];
 
-/// Encryption, logins and permissions.
+/// Encryption, authentication and authorization.
 const SECURITY: &[Declared] = &[
-    key("skipACL", Other("no"), "only `yes` switches checks of permissions off"),
-    key("DigestAuthenticationProvider.enabled", Flag(true), "permissions may name users by `digest`"),
+    key("skipACL", Other("no"), "only `yes` disables ACL checks"),
+    key("DigestAuthenticationProvider.enabled", Flag(true), "enable the `digest` scheme in ACLs"),
     key("DigestAuthenticationProvider.superDigest", NONE, "`super:HASH`: the [super user](#security)"),
     key(
         "DigestAuthenticationProvider.digestAlg",
         Other("SHA1"),
         "or SHA-224, SHA-256, SHA-384, SHA-512, SHA-512/224, SHA-512/256, MD5",
     ),
-    key("X509AuthenticationProvider.superUser", NONE, "whose certificate makes a super user"),
-    key("superUser", NONE, "a user of SASL who is one, also as `superUser.N`"),
-    key("letAnySaslUserDoX", NONE, "what every user of SASL may do"),
+    key("X509AuthenticationProvider.superUser", NONE, "the certificate subject that is a super user"),
+    key("superUser", NONE, "a SASL user that is a super user; also as `superUser.N`"),
+    key("letAnySaslUserDoX", NONE, "a SASL user name whose permissions are granted to every SASL user"),
     key(
         "authProvider.N",
         NONE,
-        "`SASL…`, `X509…`, `Ensemble…`, `Digest…` and `IPAuthenticationProvider` count; other classes warn",
+        "`SASL…`, `X509…`, `Ensemble…`, `Digest…` and `IPAuthenticationProvider` are supported; \
+         other classes cause a warning",
     ),
     key(
         "ensembleAuthName",
         NONE,
-        "names of which a client must know one, with commas, by the scheme `ensemble`",
+        "comma-separated ensemble names, one of which a client must send with the `ensemble` scheme",
     ),
-    key("sessionRequireClientSASLAuth", Flag(false), "clients must log in by SASL"),
-    key("allowSaslFailedClients", Flag(false), "a client whose login by SASL fails stays, without a user"),
+    key("sessionRequireClientSASLAuth", Flag(false), "clients must authenticate with SASL"),
     key(
-        "enforce.auth.enabled",
+        "allowSaslFailedClients",
         Flag(false),
-        "clients must prove who they are by one of `enforce.auth.schemes`",
+        "a client whose SASL authentication fails stays connected, unauthenticated",
     ),
-    key("enforce.auth.schemes", NONE, "such as `sasl,digest`. A scheme that is not available is refused"),
-    key("java.security.auth.login.config", NONE, "a JAAS file with users of DIGEST-MD5"),
-    key("sasl.jaas.config", NONE, "what a JAAS file would say, as text"),
+    key("enforce.auth.enabled", Flag(false), "clients must authenticate with one of `enforce.auth.schemes`"),
+    key("enforce.auth.schemes", NONE, "such as `sasl,digest`. An unavailable scheme is rejected"),
+    key("java.security.auth.login.config", NONE, "a JAAS file with the DIGEST-MD5 users"),
+    key("sasl.jaas.config", NONE, "the JAAS configuration, inline"),
     key("sasl.serverconfig", Other("`Server`"), "the section of the JAAS file with the users"),
     key(
         "SASLAuthenticationProvider.superPassword",
         NONE,
-        "the password of the user `super`, instead of that in the JAAS file",
+        "the password of the user `super`; overrides the JAAS file",
     ),
     key("ssl.keyStore.location", NONE, "the server's key and certificates"),
     key("ssl.keyStore.password", NONE, "the password of the key store"),
     key("ssl.keyStore.passwordPath", NONE, "a file with the password of the key store"),
-    key("ssl.keyStore.type", Other("told from the file"), "PEM, JKS or PKCS12; BCFKS is refused"),
-    key("ssl.trustStore.*", NONE, "as `ssl.keyStore.*`, for the authorities of clients' certificates"),
-    key("ssl.clientAuth", Other("`need`"), "a client's certificate: `need`, `want`, `none`"),
-    key("ssl.enabledProtocols", Other("both"), "TLSv1.2, TLSv1.3. Older ones are refused"),
+    key("ssl.keyStore.type", Other("detected from the file"), "PEM, JKS or PKCS12; BCFKS is not supported"),
+    key("ssl.trustStore.*", NONE, "like `ssl.keyStore.*`, for the CAs of client certificates"),
+    key(
+        "ssl.clientAuth",
+        Other("`need`"),
+        "whether a client certificate is required: `need`, `want`, `none`",
+    ),
+    key("ssl.enabledProtocols", Other("both"), "TLSv1.2, TLSv1.3. Older versions are rejected"),
     key(
         "ssl.ciphersuites",
-        Other("all that are there"),
-        "TLS 1.3's, and ECDHE with AES-GCM or ChaCha20 for 1.2. Others warn",
+        Other("all supported suites"),
+        "those of TLS 1.3, and ECDHE with AES-GCM or ChaCha20 for 1.2. Others cause a warning",
     ),
-    key("ssl.crl.location", NONE, "an addition: a file with lists of revoked certificates, in PEM"),
+    key("ssl.crl.location", NONE, "an extension: a PEM file with certificate revocation lists"),
     key(
         "ssl.crl",
         Other("true with `ssl.crl.location`"),
-        "`true` needs `ssl.crl.location`, since this server fetches no lists; `false`: that does not count",
+        "`true` requires `ssl.crl.location`, since this server does not download CRLs; `false`: \
+         ignore that file",
     ),
-    key("ssl.ocsp", Flag(false), "`true` is refused: this server cannot check that, and must not pretend to"),
+    key("ssl.ocsp", Flag(false), "`true` is rejected, because this server cannot perform the check"),
     key(
         "ssl.clientHostnameVerification",
         Flag(false),
-        "`true` is refused: this server cannot check that, and must not pretend to",
+        "`true` is rejected, because this server cannot perform the check",
     ),
-    key("client.certReload", Flag(true), "files of `ssl.*` that have changed count for new connections"),
-    key("client.portUnification", Flag(false), "`clientPort` takes TLS as well"),
+    key("client.certReload", Flag(true), "reload changed `ssl.*` files for new connections"),
+    key("client.portUnification", Flag(false), "`clientPort` also accepts TLS"),
 ];
 
 /// The AdminServer.
 const ADMIN: &[Declared] = &[
-    key("admin.enableServer", Flag(true), "the [AdminServer](#adminserver) runs"),
+    key("admin.enableServer", Flag(true), "enable the [AdminServer](#adminserver)"),
     key("admin.serverAddress", Other("0.0.0.0"), "the address of the AdminServer"),
     port("admin.serverPort", "8080", "the port of the AdminServer"),
     key("admin.commandURL", Other("`/commands`"), "the path of its commands"),
-    key("admin.snapshot.enabled", Flag(true), "`snapshot` is answered"),
-    key("admin.restore.enabled", Flag(true), "`restore` is answered"),
+    key("admin.snapshot.enabled", Flag(true), "enable the `snapshot` command"),
+    key("admin.restore.enabled", Flag(true), "enable the `restore` command"),
     key(
         "admin.rateLimiterIntervalInMS",
         Number(300_000, 0, LONG),
-        "how often `restore` may run; `snapshot` runs every 300 ms at most, which is what 3.9 comes to",
+        "minimum interval between `restore` commands; `snapshot` runs at most every 300 ms, which is \
+         the effective limit in 3.9",
     ),
     key(
         "admin.forceHttps",
         Flag(false),
-        "the AdminServer takes only [HTTPS](#security), with the stores of `ssl.quorum.*`, as in Apache",
+        "the AdminServer accepts only [HTTPS](#security), with the stores of `ssl.quorum.*`, as in Apache",
     ),
-    key("admin.portUnification", Flag(false), "the AdminServer takes HTTPS and HTTP"),
-    key("admin.needClientAuth", Flag(false), "who asks the AdminServer must show a certificate"),
+    key("admin.portUnification", Flag(false), "the AdminServer accepts both HTTPS and HTTP"),
+    key("admin.needClientAuth", Flag(false), "AdminServer clients must present a certificate"),
 ];
 
 /// The Prometheus endpoint.
@@ -420,22 +453,22 @@ pub(super) const PROMETHEUS: &[Declared] = &[
     key(
         "metricsProvider.className",
         NONE,
-        "`…PrometheusMetricsProvider` counts, and without it the other keys do nothing; `Default…` and `Null…` have no effect, without a warning; \
-         others warn",
+        "`…PrometheusMetricsProvider` enables the endpoint, and the other keys require it; \
+         `Default…` and `Null…` are silently ignored; others cause a warning",
     ),
-    key("metricsProvider.httpHost", Other("0.0.0.0"), "the address of Prometheus' endpoint"),
+    key("metricsProvider.httpHost", Other("0.0.0.0"), "the address of the Prometheus endpoint"),
     port("metricsProvider.httpPort", "7000", "its port; none, if only `metricsProvider.httpsPort` is set"),
     port("metricsProvider.httpsPort", "none", "its port with TLS, as in 3.10"),
     key(
         "metricsProvider.ssl.need.client.auth",
         Flag(true),
-        "who asks at `metricsProvider.httpsPort` must show a certificate, which needs a trust store",
+        "clients of `metricsProvider.httpsPort` must present a certificate; requires a trust store",
     ),
-    key("metricsProvider.ssl.want.client.auth", Flag(true), "who asks there may show a certificate"),
+    key("metricsProvider.ssl.want.client.auth", Flag(true), "clients of that port may present a certificate"),
     key(
         "metricsProvider.ssl.certReload",
         Flag(true),
-        "files of `metricsProvider.ssl.*` that have changed count for new connections",
+        "reload changed `metricsProvider.ssl.*` files for new connections",
     ),
     key("metricsProvider.ssl.*", NONE, "the other keys of `ssl.*`, for `metricsProvider.httpsPort`"),
 ];

@@ -1,5 +1,6 @@
-//! The members of an ensemble in files, where they can change while it runs (`reconfigEnabled`): `zoo.cfg` names
-//! `zoo.cfg.dynamic.<version>`, and `zoo.cfg.dynamic.next` has those that are proposed. As Apache ZooKeeper's `QuorumPeerConfig` writes them.
+//! Dynamic configuration files, which store the ensemble's membership when it can change at runtime
+//! (`reconfigEnabled`). `zoo.cfg` refers to `zoo.cfg.dynamic.<version>`, and `zoo.cfg.dynamic.next` holds the
+//! proposed membership. They are written as by Apache ZooKeeper's `QuorumPeerConfig`.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,7 +9,7 @@ use std::path::{Path, PathBuf};
 use super::settings::canonical;
 use crate::ensemble::{Members, ServerId};
 
-/// The files beside a `zoo.cfg`.
+/// The dynamic configuration files next to a `zoo.cfg`.
 #[derive(Debug, Clone)]
 pub struct DynamicFiles(PathBuf);
 

@@ -1,4 +1,4 @@
-//! The ensemble that a server belongs to: its members, and how patient they are with each other.
+//! The configuration of a server's ensemble: its members and their timeouts.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -119,7 +119,8 @@ impl Ensemble {
                         return refuse(
                             first,
                             format!(
-                                "servers {other} and {id} both have {host}:{port}: each port has one server"
+                                "servers {other} and {id} both use {host}:{port}; each server needs \
+                                 its own ports"
                             ),
                         );
                     }
@@ -129,13 +130,13 @@ impl Ensemble {
         }
         let voters = members.voters().count();
         if voters == 0 {
-            return refuse(first, "there is no server with a vote");
+            return refuse(first, "there is no voting server");
         }
         let only = members.iter().map(|(id, _)| id).next().filter(|_| members.iter().count() == 1);
         let id = id.or(only).ok_or_else(|| {
             let path = data_dir.join("myid");
             ConfigError::Refused(format!(
-                "{} is missing: it says which of the servers this one is; write the N of its `server.N` line into it",
+                "{} is missing; it identifies this server, and must contain the N of its `server.N` line",
                 path.display()
             ))
         })?;
@@ -144,7 +145,7 @@ impl Ensemble {
             return refuse(
                 first,
                 format!(
-                    "{} says that this is server {id}, and the servers are {}",
+                    "{} identifies this as server {id}, but the configured servers are {}",
                     data_dir.join("myid").display(),
                     ids.join(", ")
                 ),
@@ -153,32 +154,35 @@ impl Ensemble {
         if let Some(kind) = s.take("peerType")
             && (kind.value.eq_ignore_ascii_case("observer")) != own.observer
         {
-            s.warn(&kind, format!("server.{id} says something else, and counts"));
+            s.warn(&kind, format!("conflicts with server.{id}, which takes precedence"));
         }
         if let Some(algorithm) = s.take("electionAlg").filter(|algorithm| algorithm.value.trim() != "3") {
-            return Err(algorithm.wrong("there is only fast leader election", "3"));
+            return Err(algorithm.wrong("only fast leader election is supported", "3"));
         }
         let oracle = s.take("oraclePath").filter(|path| !path.value.is_empty());
         if let Some(oracle) = &oracle {
             if members.has_groups() {
                 return refuse(
                     oracle,
-                    "an oracle decides between two servers, and these are counted by groups",
+                    "an oracle decides between two servers, and cannot be combined with groups",
                 );
             }
             if !Path::new(&oracle.value).is_file() {
-                s.warn(oracle, "there is no such file: it must say `1` before this server goes on alone");
+                s.warn(
+                    oracle,
+                    "the file does not exist; it must contain `1` before this server can continue alone",
+                );
             }
         }
         if voters == 2 && oracle.is_some() {
             // One of them is enough if the oracle says so.
         } else if voters == 2 {
-            s.warn(first, "two servers with a vote stand no failure, as one does: take three");
+            s.warn(first, "two voting servers tolerate no failure, just like one; use three");
         } else if voters % 2 == 0 {
             s.warn(
                 first,
                 format!(
-                    "{voters} servers with a vote stand no more failures than {}: take an odd number",
+                    "{voters} voting servers tolerate no more failures than {}; use an odd number",
                     voters - 1
                 ),
             );

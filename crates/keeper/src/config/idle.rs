@@ -1,4 +1,4 @@
-//! Apache ZooKeeper's keys that have no effect here, and what they would do there.
+//! Apache ZooKeeper keys that have no effect here, with a description of what they do in Apache ZooKeeper.
 
 use super::declared::{ENSEMBLES, PROMETHEUS};
 
@@ -16,28 +16,29 @@ pub(super) fn effect_elsewhere(key: &str, member: bool) -> Option<&'static str> 
     }
 }
 
-const OF_PROMETHEUS: &str = "belongs to Prometheus, which is off: set metricsProvider.className=\
-                             org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider to have it";
-const OF_ENSEMBLE: &str = "concerns the servers of an ensemble; this server stands alone";
+const OF_PROMETHEUS: &str = "configures Prometheus metrics, which are disabled: to enable them, set \
+ metricsProvider.className=org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider";
+const OF_ENSEMBLE: &str = "applies to the servers of an ensemble, and this server is standalone";
 
-/// Keys that need no words: they tell Apache ZooKeeper to do what is always so here, or what `zoo_sample.cfg` sets for ensembles.
+/// Keys that are ignored without a warning. They select behavior that is always on here, or are set by
+/// `zoo_sample.cfg` for ensembles.
 pub(super) const SILENT: &[&str] = &["serverCnxnFactory", "initLimit", "syncLimit"];
 
-/// Switches that are always one way here: their keys, how they are, and what there is to know when they are set the other way.
+/// Boolean keys whose value is fixed here: the key, its value, and the warning if it is set otherwise.
 pub const FIXED: &[(&str, bool, &str)] = &[
     (
         "serializeLastProcessedZxid.enabled",
         true,
-        "snapshots always say up to which transaction they go; versions before 3.9 read past it",
+        "snapshots always record their last zxid; versions before 3.9 ignore it",
     ),
     (
         "IPAuthenticationProvider.usexforwardedfor",
         false,
-        "no proxy is believed about its client's address: `ip` is the address of the connection",
+        "client addresses forwarded by a proxy are not trusted: `ip` is the address of the connection",
     ),
 ];
 
-/// Keys, and what they would do. A `*` at the end of a name stands for anything.
+/// The ignored keys, and what they do in Apache ZooKeeper. A trailing `*` matches any suffix.
 pub const IDLE: &[(&[&str], &str)] = &[
     (
         &["requireClientAuthScheme"],
@@ -45,30 +46,34 @@ pub const IDLE: &[(&[&str], &str)] = &[
     ),
     (
         &["observerMaster.*"],
-        "limits what a follower keeps in memory for its observers; here they get what is older from its log",
+        "limits the transactions that a follower caches for its observers; here they get older ones \
+         from its log",
     ),
     (
         &["multiAddress.reachabilityCheckEnabled", "multiAddress.reachabilityCheckTimeoutMs"],
-        "looks which of a server's addresses can be reached; here each is tried in turn",
+        "checks which of a server's addresses are reachable; here each is tried in turn",
     ),
     (
         &["commitLogCount", "snapshotSizeFactor", "forceSnapshotSync"],
         "decides when a learner gets a snapshot; here it gets transactions as long as the log has them",
     ),
-    (&["maxTimeToWaitForEpoch"], "limits how long a leader waits for promises to follow it; see initLimit"),
+    (
+        &["maxTimeToWaitForEpoch"],
+        "limits how long a leader waits for followers to acknowledge its epoch; see initLimit",
+    ),
     (
         &["leader.*", "learner.*", "follower.*"],
-        "tunes how Apache's servers write to each other's sockets; here each has a thread that does",
+        "tunes how Apache's servers write to each other's sockets; here each socket has a writer thread",
     ),
-    (&["leaderConnectDelayDuringRetryMs"], "is the pause before a leader is tried again: 100 ms here"),
+    (
+        &["leaderConnectDelayDuringRetryMs"],
+        "is the delay before reconnecting to a leader, which is 100 ms here",
+    ),
     (
         &["forward_learner_requests_to_commit_processor_disabled"],
-        "switches off a mend of Apache's leader, which this server does not need",
+        "disables a bug fix in Apache's leader that this server does not need",
     ),
-    (
-        &["fastleader.*"],
-        "sets how often a vote is told again: here after 200 ms, and then ever more seldom, up to a second",
-    ),
+    (&["fastleader.*"], "sets how often a vote is resent; here after 200 ms, with backoff up to a second"),
     (
         &[
             "quorum.cnxn.threads.size",
@@ -80,7 +85,7 @@ pub const IDLE: &[(&[&str], &str)] = &[
             "metricsProvider.workerShutdownTimeoutMs",
             "metricsProvider.maxQueueSize",
         ],
-        "sizes a pool of threads that this server does not have",
+        "sizes a thread pool that this server does not have",
     ),
     (
         &[
@@ -93,17 +98,21 @@ pub const IDLE: &[(&[&str], &str)] = &[
             "server.realm",
             "java.security.krb5.*",
         ],
-        "concerns Kerberos, which this server does not speak",
+        "configures Kerberos, which this server does not support",
     ),
-    (&["messageTracker.*"], "keeps the last messages between servers for Apache's log; this server does not"),
+    (
+        &["messageTracker.*"],
+        "records the last messages between servers for Apache's log; this server does not",
+    ),
     (&["ssl.quorum.protocol"], "names the JVM's TLS context; see ssl.quorum.enabledProtocols"),
     (
         &["ssl.quorum.context.supplier.class", "ssl.context.supplier.class"],
-        "names a Java class that makes TLS contexts",
+        "names a Java class that creates TLS contexts",
     ),
     (
         &["ssl.quorum.allowReverseDnsLookup"],
-        "looks up the name of a server's address; here the names on its certificate are looked up",
+        "enables reverse DNS lookups of a server's address; here the names in its certificate are \
+         resolved instead",
     ),
     (
         &["ssl.quorum.handshakeDetectionTimeoutMillis"],
@@ -111,11 +120,12 @@ pub const IDLE: &[(&[&str], &str)] = &[
     ),
     (
         &["enableEagerACLCheck"],
-        "checks permissions before a request goes to the leader; here they are checked at once anyway",
+        "checks ACLs before a request is forwarded to the leader; here they are always checked \
+         immediately",
     ),
     (
         &["maxResponseCacheSize", "maxGetChildrenResponseCacheSize"],
-        "sizes a cache of encoded answers; answers are encoded at no such cost here",
+        "sizes a cache of encoded responses; encoding is cheap enough here without one",
     ),
     (
         &[
@@ -135,15 +145,16 @@ pub const IDLE: &[(&[&str], &str)] = &[
     (&["intBufferStartingSizeBytes"], "sizes a buffer of Apache's server"),
     (
         &["advancedFlowControlEnabled"],
-        "tunes Netty; a client that does not read its answers is not read from here",
+        "tunes Netty; here the server stops reading from a client that does not read its responses",
     ),
     (
         &["maxWriteQueuePollTime", "flushDelay", "maxBatchSize"],
-        "tunes how transactions are gathered for one flush; here a batch is what has come while the last one was flushed",
+        "tunes how transactions are batched for one flush; here a batch is whatever arrived during \
+         the previous flush",
     ),
     (
         &["jute.maxbuffer.extrasize"],
-        "allows transactions to be longer than requests; here it is no limit of its own",
+        "allows transactions to be larger than requests; there is no separate limit here",
     ),
     (
         &["netty.server.earlyDropSecureConnectionHandshakes"],
@@ -151,7 +162,8 @@ pub const IDLE: &[(&[&str], &str)] = &[
     ),
     (
         &["request_throttler.shutdownTimeout"],
-        "waits for queued requests when the server stops; here it stops at once, and clients of unanswered requests lose their connection",
+        "waits for queued requests at shutdown; this server stops immediately, and clients with \
+         pending requests lose their connection",
     ),
     (&["jvm.pause.*"], "watches for pauses of the JVM's garbage collector; there is none here"),
     (&["pathStats.*"], "counts requests by path for the command `top`; this server does not"),
@@ -168,11 +180,13 @@ pub const IDLE: &[(&[&str], &str)] = &[
             "requestStaleConnectionCheck",
             "throttledOpWaitTime",
         ],
-        "concerns requests in the server's queue; here a client's requests wait in its socket, and none is dropped",
+        "applies to the server's request queue; here a client's requests wait in its socket, and \
+         none is dropped",
     ),
     (
         &["outstandingHandshake.limit"],
-        "limits how many TLS handshakes Netty does at once; here a client without a session has little time and memory",
+        "limits Netty's concurrent TLS handshakes; here a client without a session is limited in \
+         time and memory instead",
     ),
     (
         &["ssl.handshakeDetectionTimeoutMillis"],
@@ -180,8 +194,11 @@ pub const IDLE: &[(&[&str], &str)] = &[
     ),
     (&["ssl.protocol"], "names the JVM's TLS context; see ssl.enabledProtocols"),
     (&["ssl.sslProvider"], "chooses among the JVM's TLS implementations"),
-    (&["ssl.hostnameVerification"], "concerns servers' names, which a server does not look at"),
-    (&["ssl.allowReverseDnsLookup"], "looks up names of clients' addresses, which this server does not do"),
+    (&["ssl.hostnameVerification"], "verifies server host names, which only clients do"),
+    (
+        &["ssl.allowReverseDnsLookup"],
+        "enables reverse DNS lookups of client addresses, which this server does not do",
+    ),
     (&["ssl.authProvider"], "names the scheme of a custom Java provider for certificates"),
     (&["ssl.tcnative.*"], "configures a native TLS library of Netty"),
     (&["fips-mode"], "restricts the JVM's cryptography; DIGEST-MD5 works here either way"),
@@ -199,12 +216,12 @@ pub const IDLE: &[(&[&str], &str)] = &[
         ],
         "configures Apache's client, not a server",
     ),
-    (&["admin.httpVersion"], "chooses the version of HTTP; clients and server agree on one here"),
+    (&["admin.httpVersion"], "selects the HTTP version; here client and server negotiate it"),
     (
         &["admin.idleTimeout"],
-        "closes silent connections to the AdminServer; here they stay until their client closes them",
+        "closes idle AdminServer connections; here they stay open until the client closes them",
     ),
-    (&["metricsProvider.exportJvmInfo"], "adds figures of the JVM; there is none here"),
+    (&["metricsProvider.exportJvmInfo"], "adds JVM metrics; there is no JVM here"),
     (&["metricsProvider.*"], "configures a metrics provider that this server does not have"),
     (&["test.*", "testingonly.*"], "is for Apache's own tests"),
 ];

@@ -1,4 +1,4 @@
-//! Addresses to listen on, and the lines of an ensemble's servers.
+//! Parses listen addresses and the `server.N` lines of an ensemble.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use super::Result;
 use super::settings::{Setting, Settings};
 
-/// Where to listen.
+/// A host and port to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listen {
     /// A name or an address; `None`: all of the machine's addresses.
@@ -70,7 +70,7 @@ impl Server {
     pub(super) fn parse(id: &str, setting: &Setting) -> Result<Server> {
         const ALLOWED: &str = "server.N=host:port:port[:participant|observer][;[host:]port]";
         let wrong = |problem: &str| setting.wrong(problem, ALLOWED);
-        let id = id.parse().map_err(|_| wrong("what follows `server.` is not a number"))?;
+        let id = id.parse().map_err(|_| wrong("the id after `server.` is not a number"))?;
         let mut parts = setting.value.split(';');
         let addresses = parts.next().unwrap_or_default();
         let client = parts.next().map(str::trim).filter(|client| !client.is_empty());
@@ -78,7 +78,7 @@ impl Server {
             None => None,
             Some(client) => {
                 let (host, port) = client.rsplit_once(':').map_or((None, client), |(h, p)| (Some(h), p));
-                let port = port.parse().map_err(|_| wrong("the client port is not a port"))?;
+                let port = port.parse().map_err(|_| wrong("the client port is not a valid port number"))?;
                 Some(Listen { host: host.map(strip_brackets), port })
             }
         };
@@ -99,7 +99,7 @@ impl Server {
                     "observer" => observer = true,
                     "participant" => {}
                     port if port.parse::<u16>().is_ok() => {}
-                    _ => return Err(wrong("neither a port nor a kind of server")),
+                    _ => return Err(wrong("expected a port, `participant` or `observer`")),
                 }
             }
         }

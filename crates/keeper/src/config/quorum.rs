@@ -1,4 +1,4 @@
-//! How the servers of an ensemble secure what they say to each other: `ssl.quorum.*` and `quorum.auth.*`.
+//! The security settings of connections between ensemble members: `ssl.quorum.*` and `quorum.auth.*`.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::security::{self, Login};
 use super::settings::Settings;
 use super::{ConfigError, Result, Secret, TlsSettings};
 
-/// Whether files that have changed are read again.
+/// The key that enables reloading of changed certificate files.
 pub(super) const RELOAD: &str = "sslQuorumReloadCertFiles";
 
 /// TLS between servers.
@@ -53,8 +53,8 @@ impl QuorumTls {
             ("ssl.quorum.trustStore.location", &settings.trust_store),
         ] {
             if store.is_none() {
-                let need = "sslQuorum=true and portUnification=true need this server's key and certificates, and those \
-                            by which the other servers' are judged";
+                let need = "sslQuorum=true and portUnification=true require this server's key and certificates, \
+                 and a trust store to verify the other servers' certificates";
                 return Err(ConfigError::Missing { key, need });
             }
         }

@@ -1,4 +1,4 @@
-//! From keys and values to a [`Config`].
+//! Converts raw keys and values to a typed [`Config`].
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     flags_without_effect(s)?;
     let data_dir = s.path("dataDir").ok_or(ConfigError::Missing {
         key: "dataDir",
-        need: "it says where the data is, such as dataDir=/var/lib/zookeeper",
+        need: "set it to the data directory, such as dataDir=/var/lib/zookeeper",
     })?;
     let data_log_dir = s.path("dataLogDir").unwrap_or_else(|| data_dir.clone());
     let my_id = my_id(&data_dir)?;
@@ -39,7 +39,8 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
         && client.port != of_line.port
     {
         return Err(ConfigError::Refused(format!(
-            "clientPort={}, but this server's `server.` line says {}: the others tell clients what stands there",
+            "clientPort={} conflicts with {} in this server's `server.` line, which the other \
+             servers advertise to clients",
             client.port, of_line.port
         )));
     }
@@ -51,7 +52,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
     if client.is_none() && secure_client.is_none() {
         return Err(ConfigError::Missing {
             key: "clientPort",
-            need: "clients must be able to connect, such as by clientPort=2181; secureClientPort is for TLS",
+            need: "clients need a port to connect to, such as clientPort=2181; use secureClientPort for TLS",
         });
     }
     let (tick, min_session_timeout, max_session_timeout) = timeouts(s)?;
@@ -109,7 +110,7 @@ pub(super) fn config(mut settings: Settings, path: Option<&Path>) -> Result<(Con
         match effect_elsewhere(&key, config.ensemble.is_some()) {
             _ if SILENT.contains(&key.as_str()) => {}
             Some(effect) => s.warn(&setting, format!("has no effect here: it {effect}")),
-            None => s.warn(&setting, "no such key is known; it has no effect"),
+            None => s.warn(&setting, "unknown key; it has no effect"),
         }
     }
     Ok((config, std::mem::take(&mut settings.warnings)))
@@ -154,7 +155,7 @@ fn servers(
     }
     if let Some((line, earlier)) = s.repeated.iter().find(|(line, _)| line.key.starts_with("server.")) {
         return Err(ConfigError::Refused(format!(
-            "{}: {} is there already ({earlier}): each server has its own number",
+            "{}: {} is already defined ({earlier}); each server needs a unique id",
             line.origin, line.key
         )));
     }
@@ -162,7 +163,7 @@ fn servers(
         lines.iter().map(|(id, setting)| Server::parse(id, setting)).collect::<Result<_>>()?;
     if let (Some(server), true) = (servers.first(), servers.iter().all(|server| server.observer)) {
         return Err(ConfigError::Refused(format!(
-            "{}: server.{} is an observer, and there is no server with a vote",
+            "{}: server.{} is an observer, and there is no voting server",
             lines[0].1.origin, server.id
         )));
     }
@@ -186,7 +187,8 @@ fn ports_twice<const N: usize>(ensemble: &Ensemble, clients: [(&str, &Option<Lis
         let of_members = [address.quorum_port, address.election_port];
         if let Some(port) = ensemble.observer_port.filter(|port| of_members.contains(port)) {
             return Err(ConfigError::Refused(format!(
-                "observerMasterPort={port}: server.{}={address} has this port already: observers need another one",
+                "observerMasterPort={port}: server.{}={address} already uses this port; observers \
+                 need a different one",
                 ensemble.id
             )));
         }
@@ -195,12 +197,14 @@ fn ports_twice<const N: usize>(ensemble: &Ensemble, clients: [(&str, &Option<Lis
             let is_same = host.as_ref().is_none_or(|host| *host == address.host);
             if is_same && ensemble.observer_port == Some(*port) {
                 return Err(ConfigError::Refused(format!(
-                    "{key}={port}: observerMasterPort is the same: clients need another one"
+                    "{key}={port}: observerMasterPort already uses this port; clients need a \
+                     different one"
                 )));
             }
             if is_same && of_members.contains(port) {
                 return Err(ConfigError::Refused(format!(
-                    "{key}={port}: server.{}={address} has this port already: clients need another one",
+                    "{key}={port}: server.{}={address} already uses this port; clients need a \
+                     different one",
                     ensemble.id
                 )));
             }
@@ -214,13 +218,13 @@ fn my_id(data_dir: &Path) -> Result<Option<i64>> {
     if !path.is_file() {
         return Ok(None);
     }
-    let bytes = read_file("the server's number", &path)?;
+    let bytes = read_file("the server id file", &path)?;
     let text = String::from_utf8_lossy(&bytes);
     let line = text.lines().next().unwrap_or_default().trim();
     match line.parse() {
         Ok(id) if (0..=255).contains(&id) => Ok(Some(id)),
         _ => Err(ConfigError::Refused(format!(
-            "{}: `{line}` is no server's number: it must be a whole number from 0 to 255",
+            "{}: `{line}` is not a valid server id: it must be an integer from 0 to 255",
             path.display()
         ))),
     }
@@ -275,14 +279,15 @@ fn containers(s: &mut Settings, my_id: Option<i64>) -> Result<Containers> {
     if let Some(setting) = s.take("emulate353TTLNodes")
         && setting.flag()?
     {
-        return Err(setting.wrong("TTL nodes as ZooKeeper 3.5.3 wrote them are not understood", "false"));
+        return Err(setting.wrong("the TTL node format of ZooKeeper 3.5.3 is not supported", "false"));
     }
     let asked = s.has("extendedTypesEnabled");
     let mut extended_types = s.flag("extendedTypesEnabled")?;
     if extended_types && my_id == Some(255) {
         if asked {
             return Err(ConfigError::Refused(
-                "extendedTypesEnabled=true allows no server whose number is 255: such sessions' ids look like TTLs"
+                "extendedTypesEnabled=true does not allow server id 255, because its session ids \
+                 would be mistaken for TTLs"
                     .to_owned(),
             ));
         }
@@ -325,7 +330,7 @@ fn snap_retain_count(s: &mut Settings) -> Result<u32> {
     s.add(setting);
     let count = s.int("autopurge.snapRetainCount")?;
     if count < 3 {
-        s.warn(&copy, "at least 3 snapshots stay");
+        s.warn(&copy, "at least 3 snapshots are retained");
     }
     Ok(count.max(3) as u32)
 }
@@ -341,14 +346,12 @@ fn purge_interval(s: &mut Settings) -> Result<Option<Duration>> {
         "m" => 60_000,
         "" | "h" => 3_600_000,
         "d" => 86_400_000,
-        _ => return Err(setting.wrong("no such unit", "hours, or a number with ms, s, m, h or d; 0: never")),
+        _ => return Err(setting.wrong("unknown unit", "hours, or a number with ms, s, m, h or d; 0: never")),
     };
     match digits.trim().parse::<i64>() {
         Ok(number) if number <= 0 => Ok(None),
         Ok(number) => Ok(Some(Duration::from_millis((number as u64).saturating_mul(unit_ms)))),
-        Err(_) => {
-            Err(setting.wrong("not a whole number", "hours, or a number with ms, s, m, h or d; 0: never"))
-        }
+        Err(_) => Err(setting.wrong("not an integer", "hours, or a number with ms, s, m, h or d; 0: never")),
     }
 }
 
@@ -357,12 +360,15 @@ fn force_sync(s: &mut Settings) -> bool {
     let Some(setting) = s.take("forceSync") else { return true };
     match setting.value.as_str() {
         "no" => {
-            s.warn(&setting, "writes are answered before they are on disk: a loss of power loses them");
+            s.warn(
+                &setting,
+                "writes are acknowledged before they are synced to disk, and are lost in a power failure",
+            );
             false
         }
         "yes" => true,
         _ => {
-            s.warn(&setting, "only `no` switches it off: writes wait for the disk");
+            s.warn(&setting, "only `no` disables it; writes are still synced to disk");
             true
         }
     }
@@ -374,7 +380,7 @@ fn compression(s: &mut Settings) -> Result<Compression> {
         "" => Ok(Compression::None),
         "gz" => Ok(Compression::Gzip),
         "snappy" => Ok(Compression::Snappy),
-        _ => Err(setting.wrong("no such method", "gz, snappy, or nothing")),
+        _ => Err(setting.wrong("unknown compression method", "gz, snappy, or nothing")),
     }
 }
 
@@ -391,7 +397,7 @@ fn four_letter_words(s: &mut Settings) -> FourLetterWords {
         if FourLetterWords::KNOWN.contains(&word) {
             words.insert(word.to_owned());
         } else {
-            s.warn(&setting, format!("there is no command `{word}`"));
+            s.warn(&setting, format!("unknown command `{word}`"));
         }
     }
     FourLetterWords::These(words)
@@ -433,7 +439,8 @@ fn https(s: &mut Settings, on: bool) -> Result<Option<Https>> {
     if tls.key_store.is_none() {
         return Err(ConfigError::Missing {
             key: "ssl.quorum.keyStore.location",
-            need: "HTTPS at the AdminServer needs the server's key and certificates, as in ZooKeeper those of the quorum",
+            need: "HTTPS on the AdminServer requires the server's key and certificates; as in ZooKeeper, \
+             it uses those of the quorum",
         });
     }
     tls.client_auth = if needs_certificate.is_some() { ClientAuth::Need } else { ClientAuth::None };
@@ -451,7 +458,8 @@ fn metrics(s: &mut Settings) -> Result<Option<Metrics>> {
         {
             s.warn(
                 &class,
-                "no such provider is known; metrics are at the four-letter word `mntr` and the AdminServer",
+                "unknown metrics provider; metrics are available through the four-letter word `mntr` \
+                 and the AdminServer",
             );
         }
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Security as it is configured: permissions, proofs of identity, keys and certificates.
+//! Reads the security configuration: authorization, authentication, keys and certificates.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::settings::Settings;
 use super::{ConfigError, Result, Secret, jaas};
 use crate::authentication::DigestAlgorithm;
 
-/// Who may do what, and how clients prove who they are.
+/// The authorization and authentication settings.
 #[derive(Debug, Clone)]
 pub struct Security {
     /// Nothing is checked (`skipACL`).
@@ -99,12 +99,12 @@ fn skip_acl(s: &mut Settings) -> bool {
     let Some(setting) = s.take("skipACL") else { return false };
     match setting.value.as_str() {
         "yes" => {
-            s.warn(&setting, "everybody may do everything");
+            s.warn(&setting, "ACL checks are disabled: every client has all permissions");
             true
         }
         "no" => false,
         _ => {
-            s.warn(&setting, "only `yes` switches the checks off: they are on");
+            s.warn(&setting, "only `yes` disables ACL checks; they remain enabled");
             false
         }
     }
@@ -115,7 +115,7 @@ fn digest_algorithm(s: &mut Settings) -> Result<DigestAlgorithm> {
         return Ok(DigestAlgorithm::default());
     };
     DigestAlgorithm::from_java_name(&setting.value)
-        .ok_or_else(|| setting.wrong("no such algorithm here", DigestAlgorithm::NAMES))
+        .ok_or_else(|| setting.wrong("unsupported algorithm", DigestAlgorithm::NAMES))
 }
 
 fn enforced_schemes(s: &mut Settings, available: impl Fn(&str) -> bool) -> Result<Vec<String>> {
@@ -128,7 +128,8 @@ fn enforced_schemes(s: &mut Settings, available: impl Fn(&str) -> bool) -> Resul
         (false, None) => {
             return Err(ConfigError::Missing {
                 key: "enforce.auth.schemes",
-                need: "enforce.auth.enabled=true needs the schemes of which a client must prove one, such as sasl,digest",
+                need: "enforce.auth.enabled=true requires the schemes with which clients must \
+                 authenticate, such as sasl,digest",
             });
         }
         (false, Some(setting)) => setting
@@ -139,14 +140,14 @@ fn enforced_schemes(s: &mut Settings, available: impl Fn(&str) -> bool) -> Resul
             .collect(),
     };
     let names =
-        "those of ip, digest, x509 (with TLS) and sasl (with users or authProvider.1) that are switched on";
+        "whichever of ip, digest, x509 (with TLS) and sasl (with users or authProvider.1) are enabled";
     match schemes.iter().find(|scheme| !available(scheme)) {
         None if !schemes.is_empty() => Ok(schemes),
         missing => Err(match setting {
-            Some(setting) if !sasl => setting.wrong("such a scheme is not available", names),
+            Some(setting) if !sasl => setting.wrong("the scheme is not available", names),
             _ => ConfigError::Refused(format!(
-                "sessionRequireClientSASLAuth=true, but the scheme {} is not available: give SASL users in a JAAS \
-                 file, named by java.security.auth.login.config",
+                "sessionRequireClientSASLAuth=true, but the scheme {} is not available: define SASL \
+                 users in a JAAS file, and set java.security.auth.login.config to its path",
                 missing.map_or("sasl", |scheme| scheme)
             )),
         }),
@@ -169,12 +170,15 @@ fn sasl_users(
             return Err(section.wrong(&problem, "the name of a section"));
         }
         if !quorum_sasl {
-            s.warn(setting, format!("it has no section `{name}`: SASL is off"));
+            s.warn(setting, format!("it has no section `{name}`; SASL is disabled"));
         }
         return Ok(None);
     };
     if let Some(module) = modules.iter().find(|module| !module.class.ends_with("DigestLoginModule")) {
-        s.warn(setting, format!("{} is not supported; SASL speaks DIGEST-MD5 only", module.class));
+        s.warn(
+            setting,
+            format!("{} is not supported; DIGEST-MD5 is the only supported SASL mechanism", module.class),
+        );
         if modules.len() == 1 {
             return Ok(None);
         }

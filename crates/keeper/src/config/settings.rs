@@ -30,13 +30,15 @@ impl DerefMut for Settings {
 impl Settings {
     /// A switch that is declared.
     pub(super) fn flag(&mut self, key: &str) -> Result<bool> {
-        let Kind::Flag(default) = kind(key) else { unreachable!("{key} is no switch") };
+        let Kind::Flag(default) = kind(key) else { unreachable!("{key} is not declared as a flag") };
         self.flag_or(key, default)
     }
 
     /// A whole number that is declared.
     pub(super) fn int(&mut self, key: &str) -> Result<i64> {
-        let Kind::Number(default, least, most) = kind(key) else { unreachable!("{key} is no number") };
+        let Kind::Number(default, least, most) = kind(key) else {
+            unreachable!("{key} is not declared as a number")
+        };
         self.take(key).map_or(Ok(default), |setting| setting.int(least..=most))
     }
 
@@ -47,7 +49,7 @@ impl Settings {
 
     /// A number that means "no limit" when it is not positive.
     pub(super) fn limit(&mut self, key: &str) -> Result<Option<u64>> {
-        let Kind::Limit(default) = kind(key) else { unreachable!("{key} is no limit") };
+        let Kind::Limit(default) = kind(key) else { unreachable!("{key} is not declared as a limit") };
         let value = self.take(key).map_or(Ok(default), |setting| setting.int(i64::MIN..=i64::MAX))?;
         Ok(u64::try_from(value).ok().filter(|value| *value > 0))
     }
@@ -57,11 +59,11 @@ impl Settings {
     }
 
     pub(super) fn share(&mut self, key: &str) -> Result<f64> {
-        let Kind::Share(default) = kind(key) else { unreachable!("{key} is no share") };
+        let Kind::Share(default) = kind(key) else { unreachable!("{key} is not declared as a fraction") };
         let Some(setting) = self.take(key) else { return Ok(default) };
         match setting.value.parse() {
             Ok(value) if (0.0..=1.0).contains(&value) => Ok(value),
-            _ => Err(setting.wrong("not a share", "a number from 0 to 1")),
+            _ => Err(setting.wrong("not a valid fraction", "a number from 0 to 1")),
         }
     }
 }

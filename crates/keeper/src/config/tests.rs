@@ -122,35 +122,29 @@ fn values_are_read_with_their_units() {
 fn what_makes_no_sense_is_refused_in_words() {
     let option = "given as an option: ";
     for (pairs, wanted) in [
-        (
-            &[("clientPort", "x")][..],
-            "clientPort=x: not a whole number; allowed: a whole number from 0 to 65535",
-        ),
-        (
-            &[("clientPort", "70000")],
-            "clientPort=70000: out of range; allowed: a whole number from 0 to 65535",
-        ),
+        (&[("clientPort", "x")][..], "clientPort=x: not an integer; allowed: an integer from 0 to 65535"),
+        (&[("clientPort", "70000")], "clientPort=70000: out of range; allowed: an integer from 0 to 65535"),
         (
             &[("zookeeper.digest.enabled", "on")],
             "zookeeper.digest.enabled=on: neither true nor false; allowed: true, false",
         ),
         (
             &[("snapshot.compression.method", "zstd")],
-            "snapshot.compression.method=zstd: no such method; allowed: gz, snappy, or nothing",
+            "snapshot.compression.method=zstd: unknown compression method; allowed: gz, snappy, or nothing",
         ),
         (
             &[("maxClientCnxns", "many")],
-            "maxClientCnxns=many: not a whole number; allowed: a whole number; 0 or less: no limit",
+            "maxClientCnxns=many: not an integer; allowed: an integer; 0 or less: no limit",
         ),
         (
             &[("snapCount", "3000000000")],
-            "snapCount=3000000000: out of range; allowed: a whole number of at most 2147483647",
+            "snapCount=3000000000: out of range; allowed: an integer of at most 2147483647",
         ),
         (
             &[("fsync.warningthresholdms", "99999999999999999999")],
-            "fsync.warningthresholdms=99999999999999999999: out of range; allowed: a whole number of at least 0",
+            "fsync.warningthresholdms=99999999999999999999: out of range; allowed: an integer of at least 0",
         ),
-        (&[("ssl.clientAuth", "maybe")], "ssl.clientAuth=maybe: no such choice; allowed: need, want, none"),
+        (&[("ssl.clientAuth", "maybe")], "ssl.clientAuth=maybe: invalid value; allowed: need, want, none"),
         (
             &[("secureClientPortAddress", "::1")],
             "secureClientPortAddress=::1: set, but secureClientPort is not; allowed: set secureClientPort as well",
@@ -165,17 +159,17 @@ fn what_makes_no_sense_is_refused_in_words() {
     for (pairs, wanted) in [
         (&[("tickTime", "0")][..], "out of range"),
         (&[("minSessionTimeout", "7000"), ("maxSessionTimeout", "6000")], "must not be longer"),
-        (&[("server.1", "a:1:2"), ("server.2", "b:1:2")], "myid is missing: it says which of the servers"),
-        (&[("server.1", "a:1:2"), ("server.2", "a:3:2")], "servers 1 and 2 both have a:2"),
+        (&[("server.1", "a:1:2"), ("server.2", "b:1:2")], "myid is missing; it identifies this server"),
+        (&[("server.1", "a:1:2"), ("server.2", "a:3:2")], "servers 1 and 2 both use a:2"),
         (&[("server.1", "a:1:2"), ("server.2", "b:1:2"), ("group.1", "1")], "this server is in no group"),
         (&[("server.1", "a:1:2|b:1:2"), ("server.2", "c:1:2")], "set multiAddress.enabled=true"),
-        (&[("server.1", "a:1:2:observer")], "no server with a vote"),
+        (&[("server.1", "a:1:2:observer")], "no voting server"),
         (&[("standaloneEnabled", "false")], "at least one `server.` line"),
         (&[("enforce.auth.enabled", "true")], "enforce.auth.schemes is not set"),
         (&[("enforce.auth.enabled", "true"), ("enforce.auth.schemes", "sasl")], "not available"),
         (&[("sessionRequireClientSASLAuth", "true")], "sasl is not available"),
         (&[("secureClientPort", "2281")], "ssl.keyStore.location is not set"),
-        (&[("emulate353TTLNodes", "true")], "not understood"),
+        (&[("emulate353TTLNodes", "true")], "not supported"),
         (&[("DigestAuthenticationProvider.digestAlg", "RipeMD160")], "SHA-512"),
         (
             &[("java.security.auth.login.config", "/nowhere/jaas")],
@@ -217,40 +211,40 @@ fn keys_without_effect_say_what_they_would_do() {
         (
             "nio.numSelectorThreads",
             "2",
-            "has no effect here: it sizes a pool of threads that this server does not have",
+            "has no effect here: it sizes a thread pool that this server does not have",
         ),
         (
             "zookeeper.kinit",
             "x",
-            "has no effect here: it concerns Kerberos, which this server does not speak",
+            "has no effect here: it configures Kerberos, which this server does not support",
         ),
         (
             "ssl.quorum.keyStore.location",
             "x",
-            "has no effect here: it concerns the servers of an ensemble; this server stands alone",
+            "has no effect here: it applies to the servers of an ensemble, and this server is standalone",
         ),
-        ("snapcount", "1", "no such key is known; it has no effect"),
+        ("snapcount", "1", "unknown key; it has no effect"),
         (
             "zookeeper.flushDelay",
             "5",
-            "has no effect here: it tunes how transactions are gathered for one flush; here a batch is what has come while \
-             the last one was flushed",
+            "has no effect here: it tunes how transactions are batched for one flush; here a batch is whatever arrived during \
+             the previous flush",
         ),
         (
             "serializeLastProcessedZxid.enabled",
             "false",
-            "has no effect here: snapshots always say up to which transaction they go; versions before 3.9 read past it",
+            "has no effect here: snapshots always record their last zxid; versions before 3.9 ignore it",
         ),
         (
             "metricsProvider.httpPort",
             "7000",
-            "has no effect here: it belongs to Prometheus, which is off: set metricsProvider.className=\
-             org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider to have it",
+            "has no effect here: it configures Prometheus metrics, which are disabled: to enable them, set metricsProvider.className=\
+             org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider",
         ),
-        ("forceSync", "false", "only `no` switches it off: writes wait for the disk"),
-        ("skipACL", "true", "only `yes` switches the checks off: they are on"),
-        ("autopurge.snapRetainCount", "1", "at least 3 snapshots stay"),
-        ("4lw.commands.whitelist", "rouk", "there is no command `rouk`"),
+        ("forceSync", "false", "only `no` disables it; writes are still synced to disk"),
+        ("skipACL", "true", "only `yes` disables ACL checks; they remain enabled"),
+        ("autopurge.snapRetainCount", "1", "at least 3 snapshots are retained"),
+        ("4lw.commands.whitelist", "rouk", "unknown command `rouk`"),
         (
             "authProvider.2",
             "com.example.Provider",
@@ -259,7 +253,7 @@ fn keys_without_effect_say_what_they_would_do() {
         (
             "metricsProvider.className",
             "com.example.Metrics",
-            "no such provider is known; metrics are at the four-letter word `mntr` and the AdminServer",
+            "unknown metrics provider; metrics are available through the four-letter word `mntr` and the AdminServer",
         ),
     ] {
         assert_eq!(warnings(&[(key, value)]), [format!("{option}{key}: {wanted}")]);
@@ -295,7 +289,7 @@ fn what_is_declared_is_read() {
     for declared in DECLARED.iter().flat_map(|(_, list)| *list) {
         if !matches!(declared.kind, declared::Kind::Other(_) | declared::Kind::Limit(_)) {
             let told = warnings(&[(declared.name, &*declared.default())]);
-            assert!(!told.iter().any(|line| line.contains("no such key")), "{told:?}");
+            assert!(!told.iter().any(|line| line.contains("unknown key")), "{told:?}");
         }
     }
 }
@@ -335,8 +329,8 @@ fn a_file_and_what_it_names() {
     assert_eq!(
         told,
         [
-            format!("{at}:4: tickTime: set before already ({at}:3): the last one counts"),
-            format!("{at}:6: bogus: no such key is known; it has no effect"),
+            format!("{at}:4: tickTime: duplicate key (previous value: {at}:3); the last value is used"),
+            format!("{at}:6: bogus: unknown key; it has no effect"),
         ]
     );
     // As Notepad and PowerShell save it.
@@ -351,14 +345,11 @@ fn a_file_and_what_it_names() {
     let told = Config::from_file(&path).unwrap_err().to_string();
     assert_eq!(
         told,
-        format!(
-            "{}:3: clientPort=many: not a whole number; allowed: a whole number from 0 to 65535",
-            path.display()
-        )
+        format!("{}:3: clientPort=many: not an integer; allowed: an integer from 0 to 65535", path.display())
     );
     file("myid", "three");
     let told = Config::from_pairs([("dataDir", dir.path().to_str().unwrap()), ("clientPort", "0")]);
-    assert!(told.unwrap_err().to_string().contains("`three` is no server's number"));
+    assert!(told.unwrap_err().to_string().contains("`three` is not a valid server id"));
 }
 
 #[test]
@@ -381,18 +372,21 @@ fn servers_make_an_ensemble() {
     assert_eq!(warnings, Vec::<String>::new());
 
     let (_, warnings) = read("server.1=a:2888:3888\nserver.2=b:2888:3888\n").unwrap();
-    assert!(warnings.len() == 1 && warnings[0].contains("stand no failure"), "{warnings:?}");
+    assert!(warnings.len() == 1 && warnings[0].contains("tolerate no failure"), "{warnings:?}");
     // One server stands alone, unless it is told to be an ensemble that others can join.
     let one = "server.2=b:2888:3888\n";
     assert!(read(one).unwrap().0.is_none());
     assert!(read(&format!("{one}standaloneEnabled=false\n")).unwrap().0.is_some());
 
     for (more, wanted) in [
-        ("server.1=a:1:2\nserver.3=c:1:2\n", "says that this is server 2, and the servers are 1, 3"),
-        ("server.1=a:1:2\nserver.1=b:1:2\nserver.2=c:1:2\n", "server.1 is there already"),
-        ("server.1=a:1:2\nserver.2=b:1:2\nelectionAlg=0\n", "there is only fast leader election"),
-        ("server.1=a:1:2\nserver.2=b:2181:2\n", "clientPort=2181: server.2=b:2181:2 has this port already"),
-        ("server.1=a:1:2\nserver.2=b:1:2;2182\n", "this server's `server.` line says 2182"),
+        (
+            "server.1=a:1:2\nserver.3=c:1:2\n",
+            "identifies this as server 2, but the configured servers are 1, 3",
+        ),
+        ("server.1=a:1:2\nserver.1=b:1:2\nserver.2=c:1:2\n", "server.1 is already defined"),
+        ("server.1=a:1:2\nserver.2=b:1:2\nelectionAlg=0\n", "only fast leader election is supported"),
+        ("server.1=a:1:2\nserver.2=b:2181:2\n", "clientPort=2181: server.2=b:2181:2 already uses this port"),
+        ("server.1=a:1:2\nserver.2=b:1:2;2182\n", "conflicts with 2182 in this server's `server.` line"),
     ] {
         let told = read(more).unwrap_err().to_string();
         assert!(told.contains(wanted), "{told}");
@@ -450,10 +444,7 @@ fn members_secure_what_they_say_to_each_other() {
     for (more, wanted) in [
         ("sslQuorum=true\n", "ssl.quorum.keyStore.location is not set"),
         ("sslQuorum=true\nssl.quorum.keyStore.location=/k\n", "ssl.quorum.trustStore.location is not set"),
-        (
-            &format!("sslQuorum=true\n{stores}ssl.quorum.crl=true\n"),
-            "name a file with ssl.quorum.crl.location",
-        ),
+        (&format!("sslQuorum=true\n{stores}ssl.quorum.crl=true\n"), "set ssl.quorum.crl.location to a file"),
         (both, "quorum.auth.serverRequireSasl=true needs quorum.auth.enableSasl=true"),
         (
             &format!("{login}quorum.auth.serverRequireSasl=true\n"),
@@ -461,7 +452,10 @@ fn members_secure_what_they_say_to_each_other() {
         ),
         ("quorum.auth.enableSasl=true\n", "java.security.auth.login.config is not set"),
         (&format!("{login}quorum.auth.server.saslLoginContext=X\n"), "section `X` is missing"),
-        (&format!("{login}quorum.auth.server.saslLoginContext=Kerberos\n"), "SASL speaks DIGEST-MD5 only"),
+        (
+            &format!("{login}quorum.auth.server.saslLoginContext=Kerberos\n"),
+            "DIGEST-MD5 is the only supported SASL mechanism",
+        ),
         (&format!("{login}quorum.auth.server.saslLoginContext=QuorumLearner\n"), "has no user"),
     ] {
         let told = read(more).unwrap_err().to_string();
@@ -473,13 +467,13 @@ fn members_secure_what_they_say_to_each_other() {
     assert_eq!((ensemble.observer_delay.as_millis(), warnings), (500, vec![]));
     assert!(read("syncEnabled=false\nzookeeper.observer.syncEnabled=true\n").unwrap().0.observers_store);
     assert!(
-        read("observerMasterPort=2888\n").unwrap_err().to_string().contains("observers need another one")
+        read("observerMasterPort=2888\n").unwrap_err().to_string().contains("observers need a different one")
     );
     assert_eq!(read("oraclePath=/x").unwrap().0.oracle.unwrap().to_str(), Some("/x"));
     for key in
         ["observerMaster.sizeLimit=1", "leader.nodelay=true", "forceSnapshotSync=true", "oraclePath=/x"]
     {
         let warnings = read(key).unwrap().1;
-        assert!(warnings.len() == 1 && !warnings[0].contains("stands alone"), "{warnings:?}");
+        assert!(warnings.len() == 1 && !warnings[0].contains("is standalone"), "{warnings:?}");
     }
 }

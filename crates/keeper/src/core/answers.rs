@@ -1,4 +1,4 @@
-//! What goes out: answers and notifications, framed, and counted.
+//! Frames and counts outgoing responses and watch notifications.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! From a transaction to its answer: proposed, and once it is durable applied, its watchers told and its client answered, with the reads
-//! that waited for it.
+//! Carries a transaction from its proposal to its response. Once it is durable, it is applied, watchers are
+//! notified, and the client gets the response, followed by those of the reads that waited for it.
 
 use super::answers::write_event;
 use super::requests::read_request;
@@ -122,7 +122,8 @@ impl Core {
             self.counters.digest_mismatches += 1;
             tracing::error!(
                 zxid = format_args!("0x{:x}", header.zxid),
-                "the tree's digest is not what was computed when the transaction was proposed: please report this"
+                "the tree's digest differs from the one computed when the transaction was proposed; \
+                 please report this bug"
             );
         }
         if let Some(audited) = audited {
@@ -139,7 +140,7 @@ impl Core {
             debug_assert_eq!(
                 self.tree.ephemerals_of(header.client_id),
                 [""; 0],
-                "they outlive their session"
+                "ephemerals outlive their session"
             );
             self.sessions.remove(header.client_id);
             owner.into_iter().for_each(|id| self.close(id));

@@ -1,5 +1,5 @@
-//! The audit log (`audit.enable`): who changed what, one line each under the target `audit`, with the operations and fields of ZooKeeper's
-//! audit log.
+//! The audit log (`audit.enable`): one line per change, with its user, under the log target `audit`. It has
+//! the operations and fields of ZooKeeper's audit log.
 
 use super::Connection;
 use crate::access::user_of;
@@ -8,7 +8,8 @@ use crate::proto::{Code, CreateMode, Request, op};
 use crate::tree::Applied;
 use crate::txn::Txn;
 
-/// What a line is about, taken down when it is asked for: also a write that is refused is told with its znode.
+/// The subject of an audit line. It is captured when the request arrives, so that a rejected write is also
+/// logged with its znode.
 #[derive(Debug)]
 pub(super) enum Audited {
     /// A write.

@@ -1,4 +1,5 @@
-//! A connection as the core sees it: its session, who it is, what it waits for, and what goes out to it.
+//! The core's state of a client connection: its session, authenticated identities, pending requests and
+//! output buffer.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +9,7 @@ use crate::acl::Id;
 use crate::proto::Code;
 use crate::sasl::SaslServer;
 
-/// A request that has not been answered, in the order of the requests.
+/// A request that is waiting for its response. Requests are queued in arrival order.
 #[derive(Debug)]
 pub(super) enum Queued {
     /// A write, which is answered when its transaction is applied: the session's next one with this number. A session that comes back waits
@@ -24,7 +25,7 @@ pub(super) enum Queued {
     Refused { xid: i32, op: i32, code: Code, received_ms: i64 },
 }
 
-/// How far a connection is.
+/// The lifecycle phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     /// Nothing has come yet.

@@ -1,7 +1,8 @@
-//! The core as a member of an ensemble: it makes the transactions of all members' clients, or passes its clients' writes on to the leader
-//! and applies what comes back.
+//! The core's role in an ensemble. A leader creates the transactions for the clients of all members. A
+//! learner forwards its clients' writes to the leader, and applies the committed transactions.
 //!
-//! A learner's clients are answered by session and number of the request: whichever server made a transaction, its header says who asked.
+//! A learner matches transactions to its clients by session id and request id (cxid), which every transaction
+//! header carries.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -15,7 +16,7 @@ use crate::ensemble::{Forwarded, LinkId, Members, Packet, ServerId, Settings, St
 use crate::jute::JuteError;
 use crate::txns::Txns;
 
-/// What this server does with a write.
+/// How this server handles writes: it proposes them, forwards them to the leader, or has no leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// It makes a transaction of it: it stands alone, or leads.
@@ -26,7 +27,7 @@ pub enum Part {
     Waits,
 }
 
-/// What a member of an ensemble tells those who ask how it stands, as of half a tick ago at most.
+/// The status that an ensemble member reports. It is at most half a tick old.
 #[derive(Debug, Clone)]
 pub struct Standing {
     /// The server's number.
@@ -51,7 +52,7 @@ pub struct Standing {
     pub settings: Settings,
 }
 
-/// A server that learns from this one.
+/// A follower or observer that replicates from this server.
 #[derive(Debug, Clone)]
 pub struct Learner {
     /// Who it is.
@@ -64,7 +65,7 @@ pub struct Learner {
     pub traffic: Arc<LinkTraffic>,
 }
 
-/// What goes over a connection to another server, counted by the threads that write and read it.
+/// Traffic counters of a connection to another server, updated by its reader and writer threads.
 #[derive(Debug, Default)]
 #[allow(missing_docs)]
 pub struct LinkTraffic {
@@ -100,7 +101,7 @@ impl LinkTraffic {
     }
 }
 
-/// What a learner has for its leader, and waits for.
+/// A learner's packets to forward to the leader, and its requests that wait for the leader's response.
 #[derive(Debug, Default)]
 pub(super) struct ToLeader {
     packets: Vec<Packet>,

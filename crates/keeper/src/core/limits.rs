@@ -1,7 +1,8 @@
-//! What one client, or all of them, may make the server hold.
+//! Limits the memory that one client, or all clients together, can make the server use.
 //!
-//! Where a limit is reached, a client that can wait is made to (it is not read from, and its requests stay in its socket), one request that
-//! is too much is refused with an error, and a connection that nothing else helps against is closed.
+//! At a limit, a client is backpressured if possible: the server stops reading from it, and its requests stay
+//! in its socket. A single request that exceeds a limit is rejected with an error. As a last resort, the
+//! connection is closed.
 
 use super::Core;
 use super::connection::{Connection, Phase, Queued};
@@ -10,7 +11,7 @@ use crate::proto::{Code, RequestHeader, op};
 use crate::tree::Applied;
 use crate::watch::ConnectionId;
 
-/// Limits of memory.
+/// The server's memory limits.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// Bytes of all transactions that are proposed and not applied: at more, a client with an unanswered request is not read from.
@@ -40,8 +41,8 @@ impl Default for Limits {
     }
 }
 
-/// How many identities a connection may prove, and their bytes: each request is checked against all of them, and an `auth` entry in a list
-/// of permissions becomes all of them.
+/// Maximum number of identities that a connection may authenticate; their total size is limited too. Each
+/// request is checked against all of them, and an `auth` entry in an ACL expands to all of them.
 const MAX_IDENTITIES: usize = 64;
 const MAX_IDENTITY_BYTES: usize = 16 << 10;
 
@@ -152,7 +153,7 @@ impl Core {
         let refused = limits.large_request_threshold.is_some_and(|threshold| bytes > threshold)
             && self.proposed_large_bytes + bytes > limits.large_request_bytes;
         if refused {
-            tracing::warn!(bytes, "closed a client: too many large requests are at work");
+            tracing::warn!(bytes, "closed a client connection: too many large requests are in progress");
             self.counters.large_requests_rejected += 1;
             self.close(id);
         }
@@ -207,7 +208,7 @@ impl Core {
     pub(super) fn drop_slow(&mut self, id: ConnectionId) {
         self.counters.slow_clients_closed += 1;
         if let Some(connection) = self.connections.get(&id) {
-            tracing::warn!(peer = %connection.peer, "closed a client that does not read its notifications");
+            tracing::warn!(peer = %connection.peer, "closed the connection of a client that does not read its notifications");
         }
         self.close(id);
     }

@@ -1,12 +1,14 @@
-//! Sessions that no other server knows: those of readers while there is no leader, and all new ones where `localSessionsEnabled` says so.
+//! Local sessions, which no other server knows: those of read-only clients while there is no leader, and all
+//! new sessions with `localSessionsEnabled`.
 //!
-//! Such a session is no transaction, and ends with its server's part in the ensemble. It owns no ephemerals; where that is permitted, it
-//! becomes a session like others with the first one that it wants.
+//! A local session creates no transaction, and ends when its server's role in the ensemble ends. It cannot
+//! own ephemerals. If upgrading is enabled, it becomes a global session when it creates its first one.
 
 use super::*;
 use crate::proto::CreateMode;
 
-/// How long a server looks for a leader before it takes readers, in ms, if a tick is not longer. Apache's number.
+/// How long a server looks for a leader before it accepts read-only clients, in ms, unless a tick is longer.
+/// The value is Apache's.
 const PARTED_MS: i64 = 2000;
 
 impl Core {

@@ -1,16 +1,21 @@
-//! The server as a pure state machine: packets and the passing of time in; bytes to send and transactions to log out.
+//! The server as a pure state machine. Its inputs are packets and time; its outputs are bytes to send and
+//! transactions to log.
 //!
-//! The life of a write: a packet comes ([`Core::packet`]), becomes a transaction ([`prep`]) and a proposal ([`Core::take_proposals`]); when
-//! the shell has logged it durably ([`Core::committed`]), it is applied, its watchers are told, and its client is answered.
+//! A write arrives as a packet ([`Core::packet`]), and becomes a transaction ([`prep`]) and a proposal
+//! ([`Core::take_proposals`]). Once the I/O layer has logged it durably ([`Core::committed`]), it is applied,
+//! watchers are notified, and the client gets its response.
 //!
-//! `requests` takes what comes in, `prep` makes transactions of writes, `apply` carries them to their answers, `reads` answers the rest,
-//! `answers` sends; `limits` and `throttle` keep all of it bounded.
+//! `requests` dispatches incoming packets, `prep` turns writes into transactions, `apply` applies them,
+//! `reads` serves all other requests, and `answers` sends responses. `limits` and `throttle` bound resource
+//! use.
 //!
 //! Invariants:
-//! - nothing is applied, shown or answered before it is durable;
-//! - a client is answered in the order of its requests; a read waits for earlier writes of its own session, and for nothing else;
-//! - a notification goes out before the answer of any read that could see the change;
-//! - each session's end is one transaction, whether the client, silence or a server command ended it.
+//!
+//! - nothing is applied, visible or acknowledged before it is durable;
+//! - a client gets responses in request order; a read waits only for earlier writes of its own session;
+//! - a notification is sent before the response to any read that could see the change;
+//! - the end of a session is one transaction, whether the client closed it, it expired, or a server command
+//!   ended it.
 
 mod answers;
 mod apply;
@@ -57,10 +62,10 @@ use connection::Queued;
 use prep::{Prep, Requester};
 use throttle::Bucket;
 
-/// What ZooKeeper traces unless told otherwise.
+/// ZooKeeper's default trace mask.
 const DEFAULT_TRACE_MASK: i64 = 306;
 
-/// What time it is.
+/// The current monotonic and wall-clock time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Now {
     /// Of a monotonic clock, in ms.
@@ -84,7 +89,8 @@ struct Proposed {
     audited: Option<Box<Audited>>,
 }
 
-/// Counts for monitoring. Everything only grows but for what the trees and tables themselves hold.
+/// Counters for monitoring. They increase monotonically, except for those that describe the current content
+/// of trees and tables.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs)]
 pub struct Counters {
@@ -107,7 +113,7 @@ pub struct Counters {
     pub figures: Figures,
 }
 
-/// The server. See the module's page.
+/// The ZooKeeper server as a pure state machine: the tree, sessions, watches and connections.
 #[derive(Debug)]
 pub struct Core {
     tree: Tree,

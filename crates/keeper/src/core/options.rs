@@ -1,9 +1,9 @@
-//! What the core needs to know of the configuration.
+//! The part of the configuration that the server core uses.
 
 use super::{ConnectionThrottle, Limits, PrepOptions};
 use crate::access::Access;
 
-/// What the core needs to know of the configuration.
+/// The configuration of the server core.
 #[derive(Debug, Clone)]
 pub struct CoreOptions {
     /// The server's number, which begins its sessions' ids.

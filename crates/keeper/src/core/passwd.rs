@@ -1,7 +1,8 @@
-//! Session passwords, as Apache ZooKeeper makes them, so that a session outlives the move of a data directory between both servers.
+//! Generates session passwords exactly as Apache ZooKeeper does, so that sessions survive moving a data
+//! directory between the two servers.
 //!
-//! A password is 16 bytes of `java.util.Random` seeded with the session's id and a constant. It keeps clients apart by accident, not an
-//! attacker out: that is what access control lists are for.
+//! A password is 16 bytes from `java.util.Random`, seeded with the session id and a constant. It prevents
+//! accidental mix-ups between clients, but does not stop an attacker; ACLs do that.
 
 const SUPER_SECRET: i64 = 0xB341_5C00;
 const MULTIPLIER: u64 = 0x5_DEEC_E66D;

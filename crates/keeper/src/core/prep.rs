@@ -1,7 +1,8 @@
-//! From a request to a transaction, as ZooKeeper's `PrepRequestProcessor`.
+//! Turns write requests into transactions, like ZooKeeper's `PrepRequestProcessor`.
 //!
-//! A request is judged against the tree as it will be once all transactions before it are applied: the tree, overlaid with
-//! the changes that are outstanding. Every write request takes a zxid and becomes a transaction, one that fails an error transaction.
+//! A request is validated against the tree as it will be after all earlier transactions are applied: the
+//! current tree overlaid with the outstanding changes. Every write request gets a zxid and becomes a
+//! transaction; a failed request becomes an error transaction.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,13 +17,15 @@ use crate::proto::{Code, CreateMode, CreateRequest, Request, StatPersisted, op};
 use crate::tree::Tree;
 use crate::txn::{CreateKind, CreateTxn, Txn, TxnDigest, TxnHeader};
 
-/// A longer transaction is refused (`BadArguments`): the log takes none of twice the length. A request may become a longer transaction, as
-/// `auth` in its lists of permissions stands for all that the client has proved to be.
+/// Maximum size of a transaction; a larger one is rejected with `BadArguments`. The log's own limit is twice
+/// this. A transaction can be larger than its request, because `auth` in an ACL expands to all of the
+/// client's identities.
 const MAX_TXN_BYTES: usize = 128 << 20;
-/// A session's end names its ephemerals if that takes no more than this: Apache ZooKeeper reads no much longer transaction.
+/// A `closeSession` transaction lists the session's ephemerals only if they fit into this size. Apache
+/// ZooKeeper cannot read much larger transactions.
 const MAX_NAMED_BYTES: usize = 1_000_000;
 
-/// A znode as it will be.
+/// The state of a znode after the outstanding changes.
 #[derive(Debug, Clone)]
 struct Pending {
     zxid: i64,
@@ -39,7 +42,7 @@ struct PendingNode {
     content_crc: u32,
 }
 
-/// Who asks.
+/// The session and identities of the client that made a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Requester<'a> {
     /// The session.
@@ -61,7 +64,7 @@ pub struct PrepOptions {
     pub close_session_paths: bool,
 }
 
-/// The outstanding changes and the last zxid. See the module's page.
+/// The request preprocessor, with the outstanding changes and the last assigned zxid.
 #[derive(Debug)]
 pub(super) struct Prep {
     changes: HashMap<Arc<str>, Pending>,

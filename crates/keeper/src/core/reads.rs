@@ -1,4 +1,4 @@
-//! Answering what does not change the tree, as ZooKeeper's `FinalRequestProcessor`.
+//! Serves requests that do not modify the tree, like ZooKeeper's `FinalRequestProcessor`.
 
 use super::Core;
 use crate::acl::{Acl, Acls, Id, perms, write_acls};

@@ -1,10 +1,11 @@
-//! Which members a request for others comes to, as ZooKeeper's `PrepRequestProcessor` judges it.
+//! Validates a `reconfig` request and computes the resulting membership, like ZooKeeper's
+//! `PrepRequestProcessor`.
 
 use super::*;
 use crate::ensemble::Members;
 use crate::proto::Reconfiguration;
 
-/// Where clients read who the members are.
+/// The znode from which clients read the ensemble's membership.
 pub(super) const CONFIG: &str = "/zookeeper/config";
 
 impl Core {
@@ -12,7 +13,7 @@ impl Core {
     pub(super) fn members_asked_for(&self, request: &Request, zxid: i64) -> Option<Result<String, Code>> {
         let Request::Reconfig(change) = request else { return None };
         Some(self.judge(change, zxid).inspect_err(|code| {
-            tracing::warn!(?change, %code, "refused to change the members of the ensemble");
+            tracing::warn!(?change, %code, "rejected a reconfiguration of the ensemble");
         }))
     }
 

@@ -1,5 +1,5 @@
-//! What comes in: the first packet of a connection, and the requests behind it, each answered at once, proposed, or queued behind earlier
-//! writes of its session.
+//! Handles incoming packets: the connect request, and the requests after it. Each request is served
+//! immediately, proposed, or queued after earlier writes of its session.
 
 use super::answers::frame_into;
 use super::*;
@@ -14,7 +14,7 @@ impl Core {
             tracing::info!(
                 last_zxid_seen = format_args!("0x{:x}", request.last_zxid_seen),
                 last_zxid = format_args!("0x{:x}", self.tree.last_zxid()),
-                "refused a client that has seen a newer transaction"
+                "rejected a client that has seen a newer transaction"
             );
             return self.close(id);
         }
@@ -36,9 +36,7 @@ impl Core {
         }
         if new && self.read_only {
             if !std::mem::replace(&mut self.told_of_refused_sessions, true) {
-                tracing::warn!(
-                    "a client that asks for a new session was refused, as all will be: the disk is full"
-                );
+                tracing::warn!("rejecting all new sessions: the disk is full");
             }
             return self.close(id);
         }
@@ -211,7 +209,7 @@ impl Core {
                 return self.close(id);
             }
             Err(error) => {
-                tracing::info!(op = op::name(header.op), %error, "cannot read a request");
+                tracing::info!(op = op::name(header.op), %error, "cannot decode a request");
                 Err(Code::MarshallingError)
             }
         };

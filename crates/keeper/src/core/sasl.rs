@@ -1,4 +1,4 @@
-//! SASL packets: what Apache's `ZooKeeperServer.processSasl` answers to them.
+//! Handles SASL packets, like Apache's `ZooKeeperServer.processSasl`.
 
 use super::Core;
 use crate::acl::Id;
@@ -15,7 +15,7 @@ impl Core {
         let authentication = &self.options.authentication;
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let Some(settings) = &authentication.sasl else {
-            tracing::info!(peer = %connection.peer, "a client speaks SASL, which is not configured");
+            tracing::info!(peer = %connection.peer, "a client attempted SASL authentication, which is not configured");
             return self.answer_sasl(id, header, 0, None);
         };
         let mut exchange = connection.sasl.take().unwrap_or_default();
@@ -28,12 +28,12 @@ impl Core {
                     if settings.super_users.contains(&user) {
                         connection.add_id(Id::new("super", ""));
                     }
-                    tracing::info!(peer = %connection.peer, user, "a client has proved by SASL who it is");
+                    tracing::info!(peer = %connection.peer, user, "a client authenticated with SASL");
                 }
                 self.answer_sasl(id, header, 0, Some(&answer.token));
             }
             Err(error) => {
-                tracing::warn!(peer = %connection.peer, %error, "a client has failed to prove by SASL who it is");
+                tracing::warn!(peer = %connection.peer, %error, "SASL authentication of a client failed");
                 self.counters.auth_failed += 1;
                 let required = authentication.requires_sasl();
                 if settings.allow_failed && !required {

@@ -1,4 +1,4 @@
-//! The core by its packets: what goes in, when it is durable, what comes out.
+//! Tests the core at the packet level: requests, commits and responses.
 
 use std::sync::{Arc, Mutex};
 

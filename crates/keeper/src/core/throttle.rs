@@ -1,7 +1,7 @@
-//! Apache's throttle of new connections (`BlueThrottle`): a bucket of tokens, of which a session takes some, and a share of sessions
-//! that is refused by chance while the bucket runs empty.
+//! Apache ZooKeeper's connection throttle (`BlueThrottle`): a token bucket from which each new session takes
+//! tokens. While the bucket runs empty, a growing fraction of new sessions is rejected at random.
 
-/// The settings.
+/// The settings of the connection throttle.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConnectionThrottle {
     /// Tokens that the bucket holds (`connection_throttle_tokens`); 0: no throttle.
@@ -37,7 +37,7 @@ impl Default for ConnectionThrottle {
     }
 }
 
-/// The bucket.
+/// The token bucket and the current drop probability.
 #[derive(Debug)]
 pub(super) struct Bucket {
     settings: ConnectionThrottle,

@@ -1,8 +1,9 @@
-//! Fast leader election: who has the newest history leads.
+//! Fast leader election: the server with the newest history becomes the leader.
 //!
-//! Each server tells all voters whom it votes for, and changes its mind when it hears of a better candidate: one whose history is of a later
-//! epoch, or longer, or, with equal histories, whose number is larger. A quorum of equal votes decides, once no better one comes for a
-//! moment. Who comes late asks those who have decided already, and joins the leader that a quorum of them names, if the leader itself says
+//! Each server sends its vote to all voters, and changes it when it learns of a better candidate: one whose
+//! history has a later epoch or is longer, or, with equal histories, whose id is higher. A quorum of equal
+//! votes decides, once no better vote arrives for a short time. A server that joins late asks those that have
+//! already decided, and follows the leader that a quorum of them names, provided that this leader confirms
 //! that it leads.
 
 use std::collections::BTreeMap;
@@ -12,17 +13,17 @@ use super::notification::{Notification, State, Vote};
 
 /// How long a quorum of equal votes waits for a better candidate, in ms. Apache's number.
 const SETTLE_MS: i64 = 200;
-/// After how long a vote is told again that nobody has answered, at first and at most, in ms. Apache's servers wait for up to a minute; but who
-/// was cut off finds its way back only when it speaks.
+/// The initial and maximum delay before an unanswered vote is resent, in ms. Apache's servers back off for up
+/// to a minute, but a partitioned server rejoins only when it sends a vote.
 const RESEND_MS: (i64, i64) = (200, 1000);
-/// The vote of who has none, in place of a number.
+/// The placeholder id in the vote of a server that has no vote.
 const NOBODY: i64 = i64::MIN;
 const NO_VOTE: Vote = Vote { leader: NOBODY, zxid: NOBODY, epoch: NOBODY };
-/// After so many votes told again, nobody is elected any more who has no vote yet and would get one by a proposed configuration: those who
-/// have not heard of that do not know such a candidate.
+/// After this many resends, a server that would become a voter only under a proposed configuration is no
+/// longer eligible, because servers that have not seen the proposal do not know that candidate.
 const PROPOSED_LEAD: u32 = 3;
 
-/// What an election asks for.
+/// The actions that an election step requests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
     /// All voters should hear the vote.
@@ -31,7 +32,7 @@ pub(super) struct Outcome {
     pub elected: Option<Vote>,
 }
 
-/// One server's part in an election. See the module's page.
+/// One server's state in a fast leader election.
 #[derive(Debug)]
 pub(super) struct Election {
     id: ServerId,

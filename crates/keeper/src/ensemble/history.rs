@@ -1,17 +1,18 @@
-//! Which transactions a server can give to another that lacks them.
+//! Tracks which transactions a server can send to a learner that is missing them.
 //!
-//! Within an epoch there is one leader, and its counter has no gaps. So two servers that have the same zxid have the same transactions up to
-//! there, and a few ranges tell all that the log holds.
+//! An epoch has one leader, and its zxid counter has no gaps. Two servers that have the same zxid therefore
+//! have the same transactions up to it, and a few ranges describe the whole log.
 
 use std::collections::VecDeque;
 
 use super::zxid;
 use crate::txns::Txns;
 
-/// So many bytes of transactions are kept in memory, so that who was away for a moment need not be served from the disk.
+/// Size of the in-memory cache of recent transactions, so that a briefly disconnected learner is not served
+/// from disk.
 const RECENT_BYTES: usize = 4 << 20;
 
-/// How a learner gets what it lacks.
+/// How a learner is synchronized: DIFF, TRUNC or SNAP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Plan {
     /// All transactions behind this one, which it has.
@@ -22,7 +23,7 @@ pub(super) enum Plan {
     Snap,
 }
 
-/// See the module's page.
+/// The zxid ranges in a server's log, and a cache of its most recent transactions.
 #[derive(Debug)]
 pub(super) struct History {
     /// All transactions above this one are in the log.

@@ -1,4 +1,4 @@
-//! What a server does that was elected: discovery, synchronization and broadcast, as the one whom the others learn from.
+//! The leader's side of the Zab protocol: discovery, synchronization and broadcast.
 
 mod broadcast;
 
@@ -12,10 +12,10 @@ use super::peer::{Common, LearnerInfo};
 use super::{Effect, LinkId, Role, zxid};
 use crate::proto::op;
 
-/// Why a leader gives up, or a learner its leader.
+/// Why a leader steps down, or a learner disconnects from its leader.
 pub(super) type Reason = String;
 
-/// How far a leader is.
+/// The Zab phase of a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     /// A quorum must come, so that the next epoch is above all that they have promised.
@@ -28,7 +28,7 @@ enum Phase {
     Broadcast,
 }
 
-/// See the module's page.
+/// The state machine of an elected leader.
 #[derive(Debug)]
 pub(super) struct Leader {
     phase: Phase,
@@ -190,7 +190,7 @@ impl Leader {
         let voter = common.servers.is_voter(id);
         if self.phase > Phase::Discovery {
             if accepted > self.epoch && voter {
-                return Err(format!("server {id} has promised to follow no epoch before {accepted}"));
+                return Err(format!("server {id} has already accepted epoch {accepted}"));
             }
             if let Some(learner) = self.learners.get_mut(&link) {
                 learners::ask(link, learner, self.epoch, common);
@@ -235,7 +235,10 @@ impl Leader {
                         self.voters[PROMISED].contains(&id) || self.learners.values().any(asked)
                     };
                     if !common.servers.is_quorum(may_promise) {
-                        return Err(format!("server {id} has promised epoch {} to another", self.epoch));
+                        return Err(format!(
+                            "server {id} has already accepted epoch {} from another leader",
+                            self.epoch
+                        ));
                     }
                 } else {
                     self.synchronize(link, last_zxid, common);
@@ -313,12 +316,12 @@ impl Leader {
         learners::part_with_silent(&mut self.learners, common);
         if self.phase < Phase::Broadcast {
             return match now_ms > self.deadline_ms {
-                true => Err("no quorum has come to follow it in time (initLimit)".to_owned()),
+                true => Err("no quorum of followers synchronized in time (initLimit)".to_owned()),
                 false => Ok(()),
             };
         }
         if !common.servers.is_quorum(|id| self.has(id, common)) {
-            return Err("fewer than a quorum follow it".to_owned());
+            return Err("it has lost its quorum of followers".to_owned());
         }
         // An oracle may have let it go on without those who have not acknowledged what waits.
         self.commit(common);

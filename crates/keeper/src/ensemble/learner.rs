@@ -1,4 +1,5 @@
-//! What a server does that has a leader: it promises to follow, gets what it lacks, and then logs and applies what the leader says.
+//! The learner's (follower's or observer's) side of the Zab protocol: it accepts the leader's epoch,
+//! synchronizes, and then logs and applies the leader's transactions.
 
 use super::leader::Reason;
 use super::members::{Members, ServerId};
@@ -8,12 +9,13 @@ use super::relay::Relay;
 use super::{Effect, LinkId, Role, Snapshot, reconfig, zxid};
 use crate::txns::Txns;
 
-/// After how long a leader is dialled again that does not answer, in ms, and how often. It may not know yet that it was elected; but if it
-/// has died, another one must be. An observer dials as many followers before.
+/// Delay before reconnecting to a leader that does not respond, in ms. The leader may not know yet that it
+/// was elected, but it may also have died, so the number of attempts is limited. An observer first tries as
+/// many followers.
 const DIAL_AGAIN_MS: i64 = 100;
 const DIALS: u32 = 5;
 
-/// How far a learner is.
+/// The Zab phase of a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// The leader is being dialled; or it will be again, at this time.
@@ -34,7 +36,7 @@ enum Phase {
     Serving,
 }
 
-/// See the module's page.
+/// The state machine of a follower or observer.
 #[derive(Debug)]
 pub(super) struct Learner {
     leader: ServerId,
@@ -163,7 +165,7 @@ impl Learner {
     fn dial_again(&mut self, common: &Common) -> Result<(), Reason> {
         let relays = u32::from(self.observer && common.settings.relays);
         if self.dials >= DIALS * (1 + relays) {
-            return Err("it does not lead, or cannot be reached".to_owned());
+            return Err("it is not the leader, or is unreachable".to_owned());
         }
         self.phase = Phase::Dialling(Some(common.now_ms + DIAL_AGAIN_MS));
         Ok(())
@@ -192,7 +194,10 @@ impl Learner {
             Packet::Diff(_) if self.phase == Phase::Promised => self.begin_synchronization(self.received),
             Packet::Trunc(to) if self.phase == Phase::Promised && to < common.history.since() => {
                 // The snapshot is of a leader that never came to lead. What is committed of it must not be lost before there is another.
-                tracing::warn!(to = format_args!("0x{to:x}"), "a snapshot has more: it must be replaced");
+                tracing::warn!(
+                    to = format_args!("0x{to:x}"),
+                    "a snapshot is newer than the truncation point, and must be replaced"
+                );
                 common.needs_snapshot = true;
                 self.link = None;
                 common.effects.push(Effect::HangUp(link));
@@ -202,7 +207,7 @@ impl Learner {
                 tracing::warn!(
                     from = format_args!("0x{:x}", self.received),
                     to = format_args!("0x{to:x}"),
-                    "transactions are forgotten that were never committed"
+                    "truncating transactions that were never committed"
                 );
                 common.truncated(to);
                 self.begin_synchronization(to);
@@ -236,7 +241,7 @@ impl Learner {
             {
                 if common.settings.reconfig {
                     let members = Members::parse(&config)
-                        .map_err(|error| format!("its configuration is wrong: {error}"))?;
+                        .map_err(|error| format!("its configuration is invalid: {error}"))?;
                     // One that this server has heard of and the leader has not will never be.
                     common.servers.next.take_if(|next| *next != members);
                     common.propose_configuration(members);
@@ -262,7 +267,7 @@ impl Learner {
                 common.effects.push(Effect::Revalidated(session_id, valid));
             }
             packet => {
-                return Err(common.breach(format!("it has sent what has no place here: {packet:?}")));
+                return Err(common.breach(format!("it sent an unexpected packet: {packet:?}")));
             }
         }
         Ok(())
@@ -273,7 +278,7 @@ impl Learner {
         let accepted = common.epochs.accepted;
         if epoch < accepted {
             return Err(format!(
-                "it wants to open epoch {epoch}, and {accepted} has been promised to another"
+                "it proposed epoch {epoch}, but epoch {accepted} was already accepted from another leader"
             ));
         }
         // A promise that was given before counts for whom it was given to.
@@ -300,7 +305,7 @@ impl Learner {
         common: &mut Common,
     ) -> Result<(), Reason> {
         if self.link != Some(link) || self.phase != Phase::Snapshot {
-            return Err(common.breach("it has sent a snapshot that it had not announced".to_owned()));
+            return Err(common.breach("it sent a snapshot without announcing it".to_owned()));
         }
         let zxid = snapshot.tree.last_zxid();
         common.install(snapshot);
@@ -333,7 +338,7 @@ impl Learner {
         {
             let received = self.received;
             return Err(common
-                .breach(format!("transaction 0x{first:x} came behind 0x{received:x}: some are missing")));
+                .breach(format!("transaction 0x{first:x} arrived after 0x{received:x}: some are missing")));
         }
         if self.received < zxid::first_of(self.epoch) {
             self.first = txns.after(zxid::first_of(self.epoch)).map_or(0, |txns| txns.first_zxid());
@@ -354,7 +359,9 @@ impl Learner {
 
     fn commit(&mut self, zxid: i64, common: &mut Common) -> Result<(), Reason> {
         if zxid > self.received {
-            return Err(common.breach(format!("it has committed transaction 0x{zxid:x}, which never came")));
+            return Err(
+                common.breach(format!("it committed transaction 0x{zxid:x}, which was never received"))
+            );
         }
         if zxid > self.committed {
             self.committed = zxid;
@@ -398,7 +405,7 @@ impl Learner {
         self.link = None;
         match self.phase {
             Phase::Greeted => self.dial_again(common),
-            _ => Err("the connection to it is gone".to_owned()),
+            _ => Err("the connection to it was lost".to_owned()),
         }
     }
 
@@ -413,7 +420,7 @@ impl Learner {
     /// Time has passed.
     pub(super) fn tick(&mut self, common: &mut Common) -> Result<(), Reason> {
         if common.now_ms > self.deadline_ms {
-            return Err("it has been silent for too long".to_owned());
+            return Err("it timed out".to_owned());
         }
         if let Phase::Dialling(Some(due_ms)) = self.phase
             && due_ms <= common.now_ms

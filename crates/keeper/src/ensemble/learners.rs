@@ -1,4 +1,5 @@
-//! The servers that learn from this one: all from a leader, or observers from a follower.
+//! Tracks the learners that replicate from this server: all followers and observers of a leader, or the
+//! observers of a follower.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use super::peer::{Common, LearnerInfo};
 use super::{Effect, LinkId};
 use crate::txns::Txns;
 
-/// How far a learner is.
+/// The synchronization phase of a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
     /// It has come.
@@ -25,7 +26,7 @@ pub(super) enum Step {
     Serving,
 }
 
-/// A server that learns from this one.
+/// A follower or observer that replicates from this server.
 #[derive(Debug)]
 pub(super) struct Learner {
     pub info: LearnerInfo,
@@ -37,13 +38,13 @@ pub(super) struct Learner {
     pub heard_ms: i64,
 }
 
-/// See the module's page.
+/// The connected learners, by link.
 pub(super) type Learners = BTreeMap<LinkId, Learner>;
 
 /// Takes another one, unless it knows a later configuration. Whether it does.
 pub(super) fn admit(learners: &mut Learners, link: LinkId, info: LearnerInfo, common: &mut Common) -> bool {
     if info.config_version > common.servers.current.version {
-        tracing::warn!(server = info.id, "refused a learner that knows a later configuration");
+        tracing::warn!(server = info.id, "rejected a learner that has a newer configuration");
         common.effects.push(Effect::HangUp(link));
         return false;
     }
@@ -82,7 +83,7 @@ pub(super) fn send_history(
         last_zxid = format_args!("0x{last_zxid:x}"),
         committed = format_args!("0x{committed:x}"),
         ?plan,
-        "a learner gets what it lacks"
+        "synchronizing a learner"
     );
     let effects = &mut common.effects;
     let after = match plan {
@@ -124,7 +125,7 @@ pub(super) fn hear(learners: &mut Learners, link: LinkId, packet: Packet, common
         packet => {
             let what = common.breach(format!("{packet:?}"));
             let server = learners.remove(&link).map(|learner| learner.info.id);
-            tracing::warn!(server, what, "a learner has sent what has no place here");
+            tracing::warn!(server, what, "a learner sent an unexpected packet");
             common.effects.push(Effect::HangUp(link));
         }
     }
@@ -140,7 +141,7 @@ pub(super) fn part_with_silent(learners: &mut Learners, common: &mut Common) {
         let is_silent = now_ms - learner.heard_ms > limit_ms
             || learner.owes.is_some_and(|(_, since_ms)| now_ms - since_ms > sync_ms);
         if is_silent {
-            tracing::warn!(server = learner.info.id, "a learner has been silent for too long");
+            tracing::warn!(server = learner.info.id, "a learner timed out");
             effects.push(Effect::HangUp(*link));
         }
         !is_silent

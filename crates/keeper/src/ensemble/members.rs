@@ -1,12 +1,13 @@
-//! Who belongs to an ensemble, and how many of them decide.
+//! The membership of an ensemble, and its quorum rules.
 //!
-//! The text is that of ZooKeeper's dynamic configuration files: `server.N=…` lines, `group.N` and `weight.N` where there are any, and
-//! `version`. It stands in those files, in `/zookeeper/config`, and in what the servers tell each other.
+//! The text format is that of ZooKeeper's dynamic configuration files: `server.N=…` lines, optional `group.N`
+//! and `weight.N`, and `version`. It is used in those files, in `/zookeeper/config`, and in messages between
+//! servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// A server's number (`myid`).
+/// A server's id (`myid`).
 pub type ServerId = i64;
 
 /// Where a server listens for others.
@@ -31,7 +32,8 @@ pub struct Member {
     pub client: [Option<String>; 2],
 }
 
-/// Servers that are counted together: a quorum takes a majority of the groups, each with a majority of its weight.
+/// The groups and weights of a hierarchical quorum. A quorum needs a majority of the groups, each with a
+/// majority of its weight.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Groups {
     groups: BTreeMap<i64, BTreeSet<ServerId>>,
@@ -48,7 +50,7 @@ pub struct Members {
     pub version: i64,
 }
 
-/// Why a text does not describe an ensemble.
+/// Why a text is not a valid ensemble configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}={value}: {problem}")]
 pub struct BadMembers {
@@ -80,16 +82,15 @@ impl Members {
             if let Some(id) = key.strip_prefix("server.") {
                 let member = Member::parse(value).map_err(|problem| bad(&problem))?;
                 if members.members.insert(number(id)?, member).is_some() {
-                    return Err(bad("this server is there twice"));
+                    return Err(bad("this server is defined twice"));
                 }
             } else if let Some(group) = key.strip_prefix("group.") {
                 let ids = value.split(':').map(|id| id.trim().parse());
-                let ids = ids
-                    .collect::<Result<_, _>>()
-                    .map_err(|_| bad("not the numbers of servers, with colons"))?;
+                let ids =
+                    ids.collect::<Result<_, _>>().map_err(|_| bad("expected colon-separated server ids"))?;
                 members.groups.groups.insert(number(group)?, ids);
             } else if let Some(id) = key.strip_prefix("weight.") {
-                let weight = value.trim().parse().map_err(|_| bad("not a whole number of at least 0"))?;
+                let weight = value.trim().parse().map_err(|_| bad("not a non-negative integer"))?;
                 members.groups.weights.insert(number(id)?, weight);
             } else if key == "version" {
                 members.version =
@@ -213,7 +214,8 @@ impl Members {
     }
 }
 
-/// The members in force, and those of a configuration that is proposed: while there is one, both must agree to whatever is decided.
+/// The current membership, and the proposed one during a reconfiguration. While there is a proposal, every
+/// decision needs a quorum of both.
 #[derive(Debug, Clone)]
 pub struct Configuration {
     /// In force.
@@ -290,7 +292,8 @@ impl Member {
             }
             if quorum_port == election_port {
                 return Err(format!(
-                    "port {quorum_port} is for both the quorum and elections: they need one each"
+                    "port {quorum_port} is used for both the quorum and elections; they need \
+                     separate ports"
                 ));
             }
             if let Some(field) = fields.next() {
@@ -300,18 +303,18 @@ impl Member {
                     _ => return Err(format!("`{field}` is neither `participant` nor `observer`")),
                 };
                 if kind.replace(observer).is_some_and(|before| before != observer) {
-                    return Err("participant by one address, observer by another".to_owned());
+                    return Err("it is a participant at one address and an observer at another".to_owned());
                 }
             }
             if let Some(more) = fields.next() {
-                return Err(format!("`{more}` is too much"));
+                return Err(format!("unexpected trailing `{more}`"));
             }
             addresses.push(Address { host: host.to_owned(), quorum_port, election_port });
         }
         let mut client = || -> Result<Option<String>, String> {
             let Some(client) = parts.next().filter(|client| !client.is_empty()) else { return Ok(None) };
             let port = client.rsplit_once(':').map_or(client, |(_, port)| port);
-            port.parse::<u16>().map_err(|_| format!("`{port}` is not a port for clients"))?;
+            port.parse::<u16>().map_err(|_| format!("`{port}` is not a valid client port"))?;
             Ok(Some(client.to_owned()))
         };
         Ok(Member { client: [client()?, client()?], addresses, observer: kind.unwrap_or(false) })
@@ -394,10 +397,10 @@ mod tests {
             ("server.1=a:1", "server.1=a:1: no port for elections"),
             (
                 "server.1=a:1:1",
-                "server.1=a:1:1: port 1 is for both the quorum and elections: they need one each",
+                "server.1=a:1:1: port 1 is used for both the quorum and elections; they need separate ports",
             ),
             ("server.1=a:1:2:x", "server.1=a:1:2:x: `x` is neither `participant` nor `observer`"),
-            ("server.1=a:1:2;x", "server.1=a:1:2;x: `x` is not a port for clients"),
+            ("server.1=a:1:2;x", "server.1=a:1:2;x: `x` is not a valid client port"),
             ("server.x=a:1:2", "server.x=a:1:2: the key does not end with a number"),
             ("server.1=a:1:2\ngroup.1=2", "server.1=a:1:2:participant: this server is in no group"),
         ] {

@@ -1,22 +1,23 @@
-//! Servers that agree on one order of transactions: ZooKeeper's leader election and atomic broadcast, in the words of Apache's servers of
-//! 3.8 and 3.9, so that ensembles can be mixed.
+//! Replication: ZooKeeper's leader election and atomic broadcast (Zab). The protocol is wire-compatible with
+//! Apache ZooKeeper 3.8 and 3.9, so ensembles can be mixed.
 //!
 //! # How to drive a peer
 //!
-//! A [`Peer`] has no sockets, no clock, no files and no randomness. Its shell tells it what happens, one [`Event`] at a time, and carries out
-//! what it asks for, the [`Effect`]s:
+//! A [`Peer`] has no sockets, clock, files or randomness. Its driver feeds it one [`Event`] at a time, and
+//! executes the [`Effect`]s that it requests:
 //!
-//! - in their order, and before the next event. What is to be stored is durable before the next effect is carried out; only
-//!   [`Effect::Log`] is answered later, by [`Event::Logged`];
-//! - a [`LinkId`] is a connection to a quorum port, either way. The shell gives them out, never the same twice, and tells of each one's end
-//!   once, unless the peer has hung up itself. What is sent over a link arrives in order or not at all;
-//! - what the shell's own core has proposed goes to the peer ([`Event::Proposed`]) before any event that comes after it;
-//! - [`Event::Tick`] comes when [`Peer::next_tick_ms`] says so.
+//! - Effects are executed in order, and before the next event. Data to be stored is durable before the next
+//!   effect is executed. Only [`Effect::Log`] completes later, with [`Event::Logged`].
+//! - A [`LinkId`] identifies an incoming or outgoing connection to a quorum port. The driver assigns the ids,
+//!   never reuses one, and reports the end of each link once, unless the peer closed it itself. Packets on a
+//!   link arrive in order or not at all.
+//! - Proposals of the driver's own core go to the peer ([`Event::Proposed`]) before any later event.
+//! - [`Event::Tick`] is delivered at the time that [`Peer::next_tick_ms`] returns.
 //!
 //! ```
 //! use streamkeeper_keeper::ensemble::{Effect, Epochs, Event, Members, Peer, Role, Settings, Stored};
 //!
-//! // An ensemble of one elects itself as soon as it begins.
+//! // An ensemble of one elects itself as soon as it starts.
 //! let members = Members::parse("server.1=localhost:2888:3888").unwrap();
 //! let stored = Stored { epochs: Epochs::default(), since: 0, ranges: vec![] };
 //! let mut peer = Peer::new(1, members, Settings::default(), stored);
@@ -26,25 +27,31 @@
 //! assert!(matches!(effects.last(), Some(Effect::Role(Role::Leading { epoch: 1 }))));
 //! ```
 //!
-//! # How it works
+//! # Phases
 //!
-//! 1. **Election** (`election`): everybody votes for who has the newest history.
-//! 2. **Discovery** (`leader`, `learner`): who was elected collects promises of a quorum to follow no older epoch, and opens the next one.
-//! 3. **Synchronization**: each learner gets what it lacks (`history`), and forgets what was never committed.
-//! 4. **Broadcast**: the leader proposes; who has a proposal on its disk acknowledges it; a quorum of acknowledgements commits it.
+//! 1. **Election** (`election`): every server votes for the one with the newest history.
+//! 2. **Discovery** (`leader`, `learner`): the elected server gets a quorum to promise that they follow no
+//!    older epoch, and starts the next epoch.
+//! 3. **Synchronization**: each learner receives the transactions that it is missing (`history`), and
+//!    truncates those that were never committed.
+//! 4. **Broadcast**: the leader proposes, each server acknowledges a proposal once it is on disk, and a
+//!    quorum of acknowledgements commits it.
 //!
-//! Followers may do 3 and 4 for observers (`relay`), which then need not learn from the leader.
+//! Followers can run phases 3 and 4 for observers (`relay`), which then need not connect to the leader.
 //!
-//! Whoever loses its leader, or the leader its quorum, begins with 1 again. When the members change (`reconfig`), the leader may name the next
-//! one, and all begin with 2.
+//! A learner that loses its leader, or a leader that loses its quorum, returns to phase 1. When the
+//! membership changes (`reconfig`), the leader may designate its successor, and all servers start at phase 2.
 //!
-//! # What must hold
+//! # Invariants
 //!
-//! - A promise is durable before it is given: an epoch before [`Packet::AckEpoch`], a history before the epoch that it belongs to, and that
-//!   before [`Packet::Acks`].
-//! - Snapshots are taken while clients are served, and of what is on the disk: they must not hold what was never committed.
-//! - Who looks for a leader has applied all that it has logged, and votes with nothing else.
-//! - Nothing is committed that is not on the disks of a quorum, and whatever is committed is in the history of every later leader.
+//! - An acknowledgement is sent only after its subject is durable: an epoch before [`Packet::AckEpoch`], a
+//!   history before the epoch that it belongs to, and that epoch before [`Packet::Acks`].
+//! - Snapshots are taken while clients are served, and only of durable state. They must not contain
+//!   uncommitted transactions.
+//! - A server that is looking for a leader has applied everything that it has logged, and votes with nothing
+//!   else.
+//! - A transaction is committed only once it is on the disks of a quorum, and every committed transaction is
+//!   in the history of every later leader.
 
 mod election;
 mod history;
@@ -77,7 +84,7 @@ use crate::txns::Txns;
 /// A connection to a quorum port.
 pub type LinkId = u64;
 
-/// Times and limits.
+/// The timeouts and options of a peer.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// `tickTime`, in ms.
@@ -115,7 +122,7 @@ impl Default for Settings {
     }
 }
 
-/// What a server has promised: the files `acceptedEpoch` and `currentEpoch`.
+/// A server's persistent epochs: the files `acceptedEpoch` and `currentEpoch`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Epochs {
     /// It follows no leader of an older epoch.
@@ -124,7 +131,7 @@ pub struct Epochs {
     pub current: i64,
 }
 
-/// What a server finds on its disk.
+/// The epochs and log ranges that a server recovers from its disk.
 #[derive(Debug, Clone, Default)]
 pub struct Stored {
     /// Its promises.
@@ -135,7 +142,7 @@ pub struct Stored {
     pub ranges: Vec<(i64, i64)>,
 }
 
-/// Everything as of one transaction.
+/// The tree and sessions as of one transaction.
 #[derive(Debug)]
 pub struct Snapshot {
     /// The znodes; [`Tree::last_zxid`] is the transaction.
@@ -144,7 +151,7 @@ pub struct Snapshot {
     pub sessions: BTreeMap<i64, i32>,
 }
 
-/// What a peer hears.
+/// An input of a peer's state machine.
 #[derive(Debug)]
 pub enum Event {
     /// The server has started.
@@ -178,7 +185,7 @@ pub enum Event {
     Forgotten(i64),
 }
 
-/// What a peer asks for.
+/// An action that a peer requests from its driver.
 #[derive(Debug)]
 pub enum Effect {
     /// Tells a server this one's vote. Only the newest notification to each server counts: an older one that waits is dropped.

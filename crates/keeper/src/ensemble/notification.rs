@@ -1,21 +1,21 @@
-//! What servers say to each other on the election port.
+//! The messages that servers exchange on the election port.
 
 use crate::jute::{JuteError, Reader, Write, length_as_int};
 
 use super::members::ServerId;
 
-/// Greets with one address.
+/// The protocol version of an initial message with one address.
 const VERSION_1: i64 = -65536;
-/// Greets with several addresses.
+/// The protocol version of an initial message with several addresses.
 const VERSION_2: i64 = -65535;
-/// A greeting's addresses are not longer.
+/// Maximum length of the addresses in an initial message.
 const MAX_ADDRESS_BYTES: i32 = 2048;
-/// A notification is not longer.
+/// Maximum size of a notification.
 pub const MAX_NOTIFICATION_BYTES: usize = 512 << 10;
 /// Version of the notifications.
 const NOTIFICATION_VERSION: i32 = 2;
 
-/// What a server is doing.
+/// A server's state in the election protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs)]
 pub enum State {
@@ -25,7 +25,7 @@ pub enum State {
     Observing = 3,
 }
 
-/// Whom a server wants to lead, or who leads it.
+/// The leader that a server proposes or follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Vote {
     /// The leader.
@@ -36,7 +36,7 @@ pub struct Vote {
     pub epoch: i64,
 }
 
-/// A server tells how it votes.
+/// An election message with a server's vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notification {
     /// Who tells.
@@ -76,7 +76,7 @@ impl Notification {
             1 => State::Following,
             2 => State::Leading,
             3 => State::Observing,
-            value => return Err(JuteError::Value { what: "state of a server", value: value.into(), at: 4 }),
+            value => return Err(JuteError::Value { what: "server state", value: value.into(), at: 4 }),
         };
         let (leader, zxid, round) = (reader.long()?, reader.long()?, reader.long()?);
         // The epoch came with 3.4, the version with 3.4.6, the members with 3.5.
@@ -87,7 +87,7 @@ impl Notification {
     }
 }
 
-/// The first words of who connects to an election port.
+/// The initial message on a connection to an election port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Greeting {
     /// Who connects.
@@ -119,7 +119,7 @@ impl Greeting {
                 return Ok(Greeting { id: version, addresses: Vec::new() });
             }
             if !matches!(version, VERSION_1 | VERSION_2) {
-                return Err(JuteError::Value { what: "version of a greeting", value: version, at: 8 });
+                return Err(JuteError::Value { what: "election protocol version", value: version, at: 8 });
             }
             let id = reader.long()?;
             let at = reader.position();

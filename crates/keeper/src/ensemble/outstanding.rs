@@ -1,10 +1,10 @@
-//! Transactions that wait to be committed, in their order.
+//! The ordered queue of transactions that are proposed but not yet committed.
 
 use std::collections::VecDeque;
 
 use crate::txns::Txns;
 
-/// See the module's page.
+/// The transactions that are proposed but not yet committed, in zxid order.
 #[derive(Debug, Default)]
 pub(super) struct Outstanding(VecDeque<Txns>);
 

@@ -1,7 +1,7 @@
-//! What a leader and those who learn from it say to each other: Apache's `QuorumPacket`s.
+//! The packets between a leader and its learners: Apache's `QuorumPacket`s.
 //!
-//! Many of them only differ by their zxid, and come in runs. A run is one [`Packet`] here, so that the protocol works on batches; on the
-//! wire it is what Apache's servers send and expect.
+//! Many packets differ only in their zxid, and arrive in runs. A run is represented as one [`Packet`], so
+//! that the protocol works on batches. On the wire it is exactly what Apache's servers send and expect.
 
 mod decoder;
 
@@ -14,10 +14,10 @@ use crate::txns::Txns;
 use super::members::ServerId;
 use super::zxid;
 
-/// The version of the protocol that learners and leaders tell each other.
+/// The protocol version that learners and leaders exchange.
 const PROTOCOL_VERSION: i32 = 0x10000;
 
-/// A client's request that another server passes on to the leader.
+/// A client request that a learner forwards to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Forwarded {
     /// The client's session.

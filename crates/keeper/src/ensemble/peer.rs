@@ -1,4 +1,4 @@
-//! A server of an ensemble: it looks for a leader, and then leads or learns.
+//! The state machine of an ensemble member, which looks for a leader and then leads, follows or observes.
 
 mod common;
 mod votes;
@@ -17,10 +17,11 @@ use super::notification::{Notification, State};
 use super::packet::Packet;
 use super::{Effect, Epochs, Event, LinkId, Role, Settings, Stored};
 
-/// So many learners may wait until this server knows whether it leads; and so many servers' words are remembered.
+/// Maximum number of learners that wait until this server knows whether it leads. It also bounds the number
+/// of servers whose last notification is cached.
 const MAX_WAITING: usize = 256;
 
-/// What a learner says of itself.
+/// The information that a learner sends about itself when it connects.
 #[derive(Debug, Clone)]
 pub struct LearnerInfo {
     /// Who it is.
@@ -44,7 +45,7 @@ enum Part {
     Learning(Learner),
 }
 
-/// See the module's page.
+/// An ensemble member as a pure state machine: leader election and Zab.
 #[derive(Debug)]
 pub struct Peer {
     common: Common,
@@ -200,7 +201,7 @@ impl Peer {
     /// Whether this server may go on without the other one; not, if it need not know.
     pub fn hear_oracle(&mut self, permits: bool) {
         if permits && self.common.servers.oracle == Some(false) {
-            tracing::warn!("the oracle lets this server go on without the other one");
+            tracing::warn!("the oracle allows this server to continue without the other one");
         }
         self.common.servers.oracle = self.common.servers.oracle.map(|_| permits);
     }
@@ -229,16 +230,16 @@ impl Peer {
         if let Err(reason) = self.take(event) {
             match &self.part {
                 Part::Learning(learner) => {
-                    tracing::warn!(leader = learner.leader(), reason, "gives its leader up");
+                    tracing::warn!(leader = learner.leader(), reason, "disconnecting from the leader");
                 }
-                _ => tracing::warn!(reason, "leads no longer"),
+                _ => tracing::warn!(reason, "stepping down as leader"),
             }
             self.look();
         }
         if let Some(leader) = self.common.successor.take() {
             self.follow(leader);
         } else if self.has_lost_its_vote() {
-            tracing::info!("leads no longer: it has no vote any more");
+            tracing::info!("stepping down as leader: this server is no longer a voter");
             self.look();
         }
         std::mem::swap(&mut self.common.effects, effects);
@@ -355,7 +356,7 @@ impl Peer {
 
     /// Follows a leader that was named without an election; or is it.
     fn follow(&mut self, leader: ServerId) {
-        tracing::info!(leader, "has another leader, or another part");
+        tracing::info!(leader, "the leader or this server's role has changed");
         self.follows_next = Some(leader);
         self.pause();
     }
@@ -381,7 +382,7 @@ impl Peer {
             if let Part::Leading(leader) = &mut self.part
                 && let Err(reason) = leader.greeted(link, info, &mut self.common)
             {
-                tracing::warn!(reason, "leads no longer");
+                tracing::warn!(reason, "stepping down as leader");
                 return self.look();
             }
         }

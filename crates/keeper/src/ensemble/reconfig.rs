@@ -1,15 +1,16 @@
-//! Members that come and go.
+//! Dynamic reconfiguration: adds and removes ensemble members.
 //!
-//! A transaction says who the members are from then on. While it is proposed, the members of before and those to be must both agree to it and
-//! to all that follows. Once it is committed, the leader tells everybody to act by it, and names the next leader if it is none any more: then
-//! there is no election.
+//! A transaction specifies the new membership. While it is proposed, it and all later transactions need a
+//! quorum of both the old and the new members. Once it is committed, the leader instructs all servers to
+//! activate it. If the leader cannot remain the leader, it designates its successor, so no election is
+//! needed.
 
 use super::members::{Members, ServerId};
 use crate::proto::op;
 use crate::txn::{LoggedTxn, Txn};
 use crate::txns::Txns;
 
-/// Where a transaction's type is.
+/// The byte range of the type in an encoded transaction.
 const OP: std::ops::Range<usize> = 28..32;
 
 /// The newest configuration among transactions, and its transaction.
@@ -19,7 +20,9 @@ const OP: std::ops::Range<usize> = 28..32;
 pub(super) fn proposed(txns: &Txns) -> Result<Option<(i64, Members)>, String> {
     let is_reconfig = |txn: &[u8]| txn.get(OP) == Some(&op::RECONFIG.to_be_bytes());
     let Some((zxid, txn)) = txns.iter().filter(|(_, txn)| is_reconfig(txn)).last() else { return Ok(None) };
-    let bad = |error: &dyn std::fmt::Display| format!("the configuration of 0x{zxid:x} is wrong: {error}");
+    let bad = |error: &dyn std::fmt::Display| {
+        format!("the configuration in transaction 0x{zxid:x} is invalid: {error}")
+    };
     let Txn::Reconfig { data, .. } = LoggedTxn::read(txn).map_err(|error| bad(&error))?.txn else {
         return Ok(None);
     };

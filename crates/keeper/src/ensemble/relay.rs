@@ -1,7 +1,8 @@
-//! What a follower does for observers that learn from it (`observerMasterPort`), so that they are no load on the leader.
+//! Lets a follower serve observers (`observerMasterPort`), to take their load off the leader.
 //!
-//! They hear from it what a leader would tell them. What their clients want goes to the leader among what this server's own clients want: its
-//! core knows the order, in which the answers come.
+//! Observers receive from the follower what a leader would send them. Their clients' requests are forwarded
+//! to the leader together with those of the follower's own clients, and the follower's core tracks the order
+//! in which the responses arrive.
 
 use super::learners::{self, Learners, Step};
 use super::members::ServerId;
@@ -11,7 +12,7 @@ use super::peer::{Common, LearnerInfo};
 use super::{Effect, LinkId, zxid};
 use crate::txns::Txns;
 
-/// See the module's page.
+/// A follower's state for serving observers, like Apache's `ObserverMaster`.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
     pub learners: Learners,

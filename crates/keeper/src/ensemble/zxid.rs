@@ -1,4 +1,5 @@
-//! A transaction's number: the epoch of the leader that made it, and a counter within the epoch, which begins with 1.
+//! Zxids (transaction ids): the epoch of the leader that proposed the transaction, and a counter within that
+//! epoch, which starts at 1.
 
 /// The epoch.
 pub fn epoch(zxid: i64) -> i64 {

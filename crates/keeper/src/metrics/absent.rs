@@ -1,8 +1,8 @@
-//! The names of ZooKeeper's that count what this server does not have.
+//! ZooKeeper metrics for components that this server does not have.
 //!
-//! ZooKeeper tells all of its figures from the start, and tools expect each of them. What concerns parts that our server
-//! does not have is told here as ZooKeeper tells it before the first event: a count of 0, and for a summary a sum, minimum, mean and
-//! maximum of 0 as well. A name leaves these tables when there is something to measure.
+//! ZooKeeper reports all its metrics from startup, and tools expect each of them. These are therefore
+//! reported as ZooKeeper reports them before the first event: a count of 0, and for a summary also a sum,
+//! minimum, mean and maximum of 0. A name is removed from these tables once there is something to measure.
 
 /// Counters.
 pub(super) const COUNTERS: &[&str] = &[
@@ -40,7 +40,7 @@ pub(super) const COUNTERS: &[&str] = &[
 pub(super) const GAUGES: &[&str] =
     &["non_mtls_local_conn_count", "non_mtls_remote_conn_count", "outstanding_tls_handshake"];
 
-/// Summaries that tell their median only.
+/// Summaries that report only their median.
 pub(super) const SUMMARIES: &[&str] = &[
     // An ensemble.
     "commit_commit_proc_req_queued",
@@ -74,7 +74,7 @@ pub(super) const SUMMARIES: &[&str] = &[
     "socket_closing_time",
 ];
 
-/// Summaries that tell their percentiles.
+/// Summaries that report their percentiles.
 pub(super) const DETAILED_SUMMARIES: &[&str] = &[
     // An ensemble.
     "om_commit_process_time_ms",

@@ -1,4 +1,4 @@
-//! What a member of an ensemble measures: its elections, and what it says to the others.
+//! Metrics of an ensemble member: its elections, and its traffic with other members.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use super::{Metric, Number, Value};
 use crate::core::{Core, Learner, Part};
 use crate::ensemble::{ServerId, State};
 
-/// Measured by the server's thread. Times in ms.
+/// Ensemble metrics, recorded by the server's thread. Times are in ms.
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub struct EnsembleFigures {
@@ -90,7 +90,7 @@ impl EnsembleFigures {
     }
 }
 
-/// Goes with a member from role to role, and measures how long each election took.
+/// Tracks a member's role changes, and measures the duration of each election.
 #[derive(Debug, Default)]
 pub struct Roles {
     /// What it did when it was looked at last.

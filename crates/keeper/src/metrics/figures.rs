@@ -1,4 +1,4 @@
-//! What the server measures beyond plain counts.
+//! Server metrics beyond plain counters: latencies, sizes, per-namespace traffic and digests.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -7,15 +7,16 @@ use super::ensemble::EnsembleFigures;
 use super::summary::Summary;
 use crate::proto::{EventType, op};
 
-/// Namespaces that are told apart. Later ones are not: their names come from clients and must not fill the memory.
+/// Maximum number of namespaces that are tracked separately. Their names come from clients, and must not
+/// exhaust memory.
 const MOST_NAMESPACES: usize = 1000;
-/// What a znode's stat counts for in what was read.
+/// The size that a znode's stat contributes to the bytes read.
 const STAT_BYTES: usize = 68;
-/// The tree's digest is noted once in so many transactions, and so many of these notes are kept.
+/// The tree's digest is recorded once per this many transactions. A bounded number of digests is retained.
 const DIGEST_INTERVAL: i64 = 128;
 const MOST_DIGESTS: usize = 1024;
 
-/// What the core and the event loop measure. Plain numbers: the core has one thread.
+/// Metrics of the core and the event loop. They are plain numbers, because the core is single-threaded.
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub struct Figures {
@@ -165,7 +166,7 @@ fn is_update(op: i32) -> bool {
     )
 }
 
-/// What the threads beside the core measure, once in a batch of transactions at most. Times in ms.
+/// Metrics of the storage threads, updated at most once per batch of transactions. Times are in ms.
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub struct StorageFigures {
@@ -215,7 +216,7 @@ pub fn lock(figures: &Mutex<StorageFigures>) -> MutexGuard<'_, StorageFigures> {
     figures.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Bytes of the last, the shortest and the longest answer to a client; -1 before the first one.
+/// The sizes of the last, smallest and largest response to a client, in bytes; -1 before the first response.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs)]
 pub struct ResponseSizes {

@@ -1,9 +1,9 @@
-//! What the server counts, under ZooKeeper's names where it has one: for `mntr`, the admin server and Prometheus.
+//! Server metrics for `mntr`, the AdminServer and Prometheus, under ZooKeeper's names where they exist.
 //!
-//! - [`summary`]: many measurements in a few words of memory
-//! - [`figures`]: what is measured, by the core and by the threads beside it
-//! - [`ensemble`]: what a member of an ensemble measures of its elections, and of the others
-//! - `absent`: the names that concern what this server does not have
+//! - [`summary`]: compact summaries of many measurements
+//! - [`figures`]: the measurements of the core and the storage threads
+//! - [`ensemble`]: a member's metrics of elections and of other members
+//! - `absent`: ZooKeeper's metrics for components that this server does not have
 
 mod absent;
 pub mod ensemble;
@@ -14,7 +14,7 @@ use crate::core::Core;
 use crate::proto::op;
 use summary::{Summary, SummaryFigures};
 
-/// A figure as of now.
+/// A metric's name and current value.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Metric {
     /// ZooKeeper's name or, where it has none, ours; without prefix.
@@ -23,7 +23,7 @@ pub struct Metric {
     pub value: Value,
 }
 
-/// A figure's kind and value.
+/// A metric's type and value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
     /// What goes up and down.
@@ -36,7 +36,7 @@ pub enum Value {
     SummarySet(Vec<(String, SummaryFigures)>),
 }
 
-/// A number as ZooKeeper prints it: one that may have a fraction always with one.
+/// A number as ZooKeeper prints it. A fractional metric is always printed with a fraction.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[allow(missing_docs)]
 pub enum Number {

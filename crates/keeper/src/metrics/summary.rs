@@ -1,8 +1,8 @@
-//! Many measurements in a few words of memory: how many, their sum and extremes, and a sample of them for percentiles.
+//! A compact summary of many measurements: count, sum, minimum, maximum, and a sample for percentiles.
 
-/// Measurements kept of a summary, as in ZooKeeper, of one whose percentiles are told.
+/// Sample size of a summary that reports percentiles, as in ZooKeeper.
 const DETAILED_SAMPLES: usize = 4096;
-/// And of one of which only the median is told.
+/// Sample size of a summary that reports only the median.
 const BASIC_SAMPLES: usize = 128;
 
 /// Measurements of one kind. Adding one takes neither a lock nor, once the sample is full, an allocation.
@@ -18,7 +18,7 @@ pub struct Summary {
     random: u64,
 }
 
-/// A summary as of now.
+/// A snapshot of a summary.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[allow(missing_docs)]
 pub struct SummaryFigures {

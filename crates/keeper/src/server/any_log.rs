@@ -1,4 +1,5 @@
-//! A log that is on a disk, or in memory alone: a server without a directory forgets everything when it stops.
+//! A transaction log that is either on disk or only in memory. A server without a data directory loses all
+//! data when it stops.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::TryRecvError;
@@ -11,7 +12,7 @@ use crate::storage::StorageError;
 use crate::tree::Tree;
 use crate::txns::Txns;
 
-/// See the module's page.
+/// A transaction log on disk, or its in-memory substitute.
 pub(super) enum AnyLog {
     Disk(Box<Durability>),
     /// The newest transaction that has not been told of.

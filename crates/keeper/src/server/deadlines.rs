@@ -1,17 +1,17 @@
-//! Connections that must have come further by some time: those without a session, and those that close but do not take what is on its way
-//! to them.
+//! Connection timeouts: for connections that have not established a session, and for closing connections that
+//! do not read their remaining output.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::watch::ConnectionId;
 
-/// How long a closing connection may take what is on its way to it.
+/// How long a closing connection may take to read its remaining output.
 const CLOSING_TIME: Duration = Duration::from_secs(10);
-/// After how long accepting clients is tried again, when the system had refused it.
+/// Delay before `accept` is retried after it failed.
 pub(super) const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
-/// See the module's page.
+/// The deadlines of sessionless and closing connections.
 #[derive(Debug)]
 pub(super) struct Deadlines {
     /// How long a connection may stay without a session.

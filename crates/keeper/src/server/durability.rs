@@ -1,8 +1,9 @@
-//! The log's thread, and snapshots beside it.
+//! The transaction log's writer thread, and background snapshots.
 //!
-//! The event loop hands over transactions in order and hears which are durable. While one batch is being synced the next gathers, so
-//! that a busy server pays one sync for many transactions. When a batch cannot be written, it and all that were handed over behind it are
-//! gone, until the event loop has taken note ([`Durability::resume`]): no transaction is ever logged behind one that is missing.
+//! The event loop submits transactions in order, and is notified when they are durable. The next batch
+//! accumulates while one is being synced (group commit), so a busy server pays one sync for many
+//! transactions. If a batch cannot be written, it and all later submissions are discarded until the event
+//! loop acknowledges the failure ([`Durability::resume`]). The log therefore never has a gap.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -28,11 +29,11 @@ use crate::txns::Txns;
 
 /// A batch is synced when it has this many bytes, however many more wait.
 const BATCH_BYTES: usize = 4 << 20;
-/// How often a full disk is looked at again, and with how much room writing goes on.
+/// How often a full disk is checked for free space.
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const ROOM_BYTES: u64 = 1 << 20;
 
-/// Where and how transactions are kept.
+/// The directories and options of the transaction log and snapshots.
 #[derive(Debug, Clone)]
 pub struct StorageOptions {
     /// Directory of the snapshots (`dataDir`).
@@ -97,7 +98,7 @@ enum Request {
     Stop,
 }
 
-/// See the module's page.
+/// The event loop's handle to the log thread and the snapshot writer.
 pub(super) struct Durability {
     requests: Sender<Request>,
     pub(super) outcomes: Receiver<Outcome>,
@@ -148,7 +149,7 @@ impl Durability {
         let thread = std::thread::Builder::new()
             .name("keeper-log".into())
             .spawn(move || write_log(log, &requests_in, &outcomes_out, &waker, slow_sync, &figures_of_log))
-            .map_err(|source| ServerError::System { doing: "start the log's thread", source })?;
+            .map_err(|source| ServerError::System { doing: "start the transaction log thread", source })?;
         let snapshots = Snapshots {
             next_purge: options.purge.map(|(_, interval)| Instant::now() + interval),
             // What was replayed counts, so that a server that is restarted often takes snapshots as well.
@@ -189,7 +190,7 @@ impl Durability {
         if let Some(writing) = self.snapshots.writing.take()
             && writing.join().is_err()
         {
-            tracing::error!("the thread that wrote a snapshot has panicked");
+            tracing::error!("the snapshot thread panicked");
         }
         // What these tell of is gone, or is as the change leaves it.
         while self.outcomes.try_recv().is_ok() {}
@@ -217,7 +218,7 @@ impl Durability {
             let room = self.disk.free_space(&self.dirs.logs).unwrap_or(0);
             self.next_room_check = (room < ROOM_BYTES).then_some(now + ROOM_CHECK_INTERVAL);
             if room >= ROOM_BYTES {
-                tracing::info!(room_bytes = room, "there is room on the disk again: writes are let in");
+                tracing::info!(room_bytes = room, "disk space is available again; accepting writes");
                 has_room = true;
             }
         }
@@ -289,7 +290,7 @@ impl Durability {
     fn tell(&self, request: Request) {
         if self.requests.send(request).is_err() {
             // The thread has panicked; the event loop learns of it by the closed channel of outcomes.
-            tracing::error!("the log's thread has stopped");
+            tracing::error!("the transaction log thread has stopped");
         }
     }
 }
@@ -334,7 +335,7 @@ impl Drop for Durability {
         let snapshot = self.snapshots.writing.take();
         for thread in self.thread.take().into_iter().chain(snapshot) {
             if thread.join().is_err() {
-                tracing::error!("a thread of the storage has panicked");
+                tracing::error!("a storage thread panicked");
             }
         }
     }
@@ -407,7 +408,7 @@ fn write_log(
         if slow {
             tracing::warn!(
                 ms = log.last_sync().as_millis() as u64,
-                "syncing the log took long: clients wait for it"
+                "slow fsync of the transaction log is delaying clients"
             );
         }
         let outcome = match result {

@@ -1,8 +1,9 @@
-//! The loop that runs the core and all sockets.
+//! The event loop that runs the core and all client sockets.
 //!
-//! Each turn: take what has come, let the core work on it, hand its transactions to the log, send its answers. Sockets are
-//! edge-triggered: one is read until it has no more, or, for fairness, a few buffers full and then again in the next turn. A client that
-//! must wait (see [`Core::throttled`]) is not read from until its answers are out. `clients` has what happens at a client's socket.
+//! Each iteration reads input, runs the core on it, submits its transactions to the log, and sends its
+//! responses. Sockets are edge-triggered: a socket is read until it is drained or, for fairness, for a few
+//! buffers and then again in the next iteration. A throttled client (see [`Core::throttled`]) is not read
+//! from until its responses are sent. `clients` handles the client sockets.
 
 mod clients;
 
@@ -35,18 +36,19 @@ use crate::watch::ConnectionId;
 const LISTENER: Token = Token(0);
 const SECURE_LISTENER: Token = Token(1);
 const WAKER: Token = Token(2);
-/// The ports on which other servers come: an election port and a quorum port for each of this server's addresses.
+/// The first token of the listeners for other servers: an election port and a quorum port for each of this
+/// server's addresses.
 const FIRST_OF_MEMBERS: usize = 3;
-/// Sockets' tokens begin here.
+/// The first token of the client sockets.
 const FIRST_SOCKET: usize = 256;
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1024;
-/// The loop looks at the clock at least this often.
+/// Maximum time for which the loop waits before it checks the clock.
 const LONGEST_WAIT_MS: i64 = 60_000;
-/// Events taken in a turn.
+/// Maximum number of events per iteration.
 const EVENTS_A_TURN: usize = 1024;
 
-/// See the module's page.
+/// The event loop that owns the core, the listeners and all client sockets.
 pub(super) struct EventLoop {
     poll: Poll,
     waker: Arc<Waker>,
@@ -315,7 +317,7 @@ impl EventLoop {
                 action: "replace the znodes in",
                 path: self.info.data_dir.clone().unwrap_or_default(),
                 source: std::io::Error::other(
-                    "this server is a member of an ensemble, and would differ from the others",
+                    "this server is a member of an ensemble, and would diverge from the other members",
                 ),
             });
         }
@@ -325,7 +327,7 @@ impl EventLoop {
         tracing::warn!(
             zxid = format_args!("0x{zxid:x}"),
             znodes = tree.len(),
-            "everything was replaced by a snapshot"
+            "replaced all data with a snapshot"
         );
         self.replica.core.replace(tree, sessions);
         Ok(zxid)
@@ -382,9 +384,10 @@ impl EventLoop {
                 continue;
             };
             match listen_elsewhere(listener, &now, self.options.listen_backlog, self.poll.registry(), token) {
-                Ok(()) => tracing::info!(?now, "takes clients elsewhere"),
+                Ok(()) => tracing::info!(?now, "listening for clients on a new address"),
                 Err(error) => {
-                    tracing::error!(%error, "this server's line in the configuration has changed, and it cannot take clients there")
+                    tracing::error!(%error, "this server's line in the configuration has changed, but it cannot listen for \
+                     clients on the new address")
                 }
             }
             *before = Some(now);

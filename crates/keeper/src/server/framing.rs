@@ -1,16 +1,18 @@
-//! From the bytes that a client sends to packets.
+//! Splits a client's byte stream into packets.
 //!
-//! A connection that is idle between packets holds no buffer. A packet longer than the limit is never held: its header is kept to
-//! answer it, the rest is passed over. The first packet, for which nobody has vouched, is short.
+//! A connection that is idle between packets holds no buffer. A packet over the size limit is never buffered:
+//! its header is kept for the error response, and the rest is skipped. The first packet, which is
+//! unauthenticated, has a small size limit.
 
 /// Bytes of the header of a request: xid and type.
 const HEADER_BYTES: usize = 8;
-/// No packet that a client could mean has this length.
+/// A length that no legitimate packet can have.
 const ABSURD_BYTES: usize = 1 << 30;
-/// The longest first packet. One that asks for a session has 45 bytes; until it has come, a connection holds no more than this.
+/// Maximum size of the first packet. A connect request has 45 bytes; until it has arrived, a connection
+/// buffers no more than this.
 pub const MAX_FIRST_PACKET_BYTES: usize = 1024;
 
-/// What the input begins with.
+/// The next item in a client's input.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item<'a> {
     /// A packet, without its length.
@@ -23,7 +25,7 @@ pub enum Item<'a> {
     Garbage,
 }
 
-/// Cuts a stream of bytes into packets.
+/// Splits a byte stream into packets.
 #[derive(Debug, Default)]
 pub struct Input {
     /// The beginning of a packet whose rest has not come.

@@ -1,4 +1,4 @@
-//! From a configuration to a running server.
+//! Starts a server from a configuration.
 
 use std::io::Read;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Ports that clients connect to, and what the system is asked to do for their sockets.
+//! Binds the client ports, and sets the socket options of client connections.
 
 use std::net::SocketAddr;
 

@@ -1,7 +1,7 @@
-//! The server's shell: sockets, the log's thread and the clock around the [`Core`].
+//! The server's I/O layer around the [`Core`]: sockets, the log thread and the clock.
 //!
-//! One thread runs the core and all sockets. A second one writes and syncs the log, so that many transactions share one sync while the
-//! first goes on reading. Snapshots are written by a third that lives as long as it writes.
+//! One thread runs the core and all sockets. A second writes and syncs the log, so that many transactions
+//! share one sync while the first keeps reading. Each snapshot is written by a third, short-lived thread.
 
 mod any_log;
 mod deadlines;
@@ -33,7 +33,7 @@ use crate::storage::StorageError;
 use crate::tree::Tree;
 use event_loop::EventLoop;
 
-/// How to be a member of an ensemble.
+/// The options of an ensemble member.
 #[derive(Debug, Clone)]
 pub struct EnsembleOptions {
     network: ensemble::NetworkOptions,
@@ -44,7 +44,7 @@ pub struct EnsembleOptions {
     clients: [Option<crate::config::Listen>; 2],
 }
 
-/// Where and how to serve.
+/// The addresses and options of a server.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
     /// Where clients connect: the first of these that can be; port 0 takes a free one.
@@ -116,7 +116,7 @@ impl Default for ServerOptions {
     }
 }
 
-/// Why the server does not start, or stopped.
+/// Why the server failed to start, or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// An address cannot be listened on.
@@ -129,8 +129,9 @@ pub enum ServerError {
     },
     /// An address for other servers cannot be listened on.
     #[error(
-        "cannot listen for the other servers on {address}: {source}; is this server running already, and is the address in its own \
-         `server.` line one of this machine's? (quorumListenOnAllIPs=true listens on all of them)"
+        "cannot listen for the other servers on {address}: {source}; check that this server is not \
+         already running, and that the address in its `server.` line belongs to this machine \
+         (quorumListenOnAllIPs=true listens on all addresses)"
     )]
     ListenQuorum {
         /// The address.
@@ -140,8 +141,9 @@ pub enum ServerError {
     },
     /// The data are another server's, or another ensemble's.
     #[error(
-        "the data in {} are those of {whose}: what a server has promised to others must not count as another's. Start with an empty \
-         dataDir, and the leader sends all that there is; or, if this server is to go on with these data, remove {}",
+        "the data in {} belongs to {whose}; one server's log and epochs must not count as another's. \
+         Start with an empty dataDir, and the leader sends all data; or, to continue with this data \
+         on this server, remove {}",
         .dir.display(), .path.display()
     )]
     OfAnother {
@@ -154,7 +156,8 @@ pub enum ServerError {
     },
     /// An HTTP server's address cannot be listened on.
     #[error(
-        "cannot listen on {address} ({key}): {source}; clients are served without it: set {key} to a port that is free"
+        "cannot listen on {address} ({key}): {source}; clients are served without it. Set {key} to a \
+         free port"
     )]
     ListenHttp {
         /// The key that names its port.
@@ -165,7 +168,7 @@ pub enum ServerError {
         source: io::Error,
     },
     /// A configured host name has no address.
-    #[error("cannot find the address of `{host}`: {source}")]
+    #[error("cannot resolve `{host}`: {source}")]
     Resolve {
         /// The name.
         host: String,
@@ -179,7 +182,9 @@ pub enum ServerError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// A defect of ours.
-    #[error("the log's thread has stopped by itself: see its panic above, and please report it")]
+    #[error(
+        "the transaction log thread stopped unexpectedly; see its panic above, and please report this bug"
+    )]
     LogStopped,
     /// The operating system refused something that no server can do without.
     #[error("cannot {doing}: {source}")]
@@ -191,10 +196,10 @@ pub enum ServerError {
     },
 }
 
-/// A question to the core, answered between two packets.
+/// A query that runs on the core between two packets.
 type Question = Box<dyn FnOnce(&mut Core) + Send>;
 
-/// What the event loop is told from other threads.
+/// A command from another thread to the event loop.
 pub(crate) enum Command {
     Ask(Question),
     /// Everything is replaced by this tree and these sessions; the answer is the zxid that it has from then on.
@@ -202,7 +207,7 @@ pub(crate) enum Command {
     Stop,
 }
 
-/// A way to the core from any thread.
+/// A handle for querying the core from any thread.
 #[derive(Clone)]
 pub struct CoreHandle {
     commands: Sender<Command>,
@@ -279,7 +284,7 @@ impl Keeper {
         let info: ServerInfo = event_loop.info().clone();
         // As with Apache, clients are served even if these cannot be.
         let told = |result: Result<HttpServer, ServerError>| {
-            result.inspect_err(|error| tracing::error!(%error, "an HTTP server does not start")).ok()
+            result.inspect_err(|error| tracing::error!(%error, "an HTTP server failed to start")).ok()
         };
         let admin = admin.and_then(|admin| told(serve_admin(admin, core.clone(), info)));
         let serve = |metrics: Option<MetricsOptions>| told(serve_metrics(&metrics?, core.clone()));
@@ -371,7 +376,7 @@ impl Keeper {
 impl Drop for Keeper {
     fn drop(&mut self) {
         if let Err(error) = self.stop_and_join() {
-            tracing::error!(%error, "the server had stopped");
+            tracing::error!(%error, "the server had stopped with an error");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! A server's state, and what it does with what happens: the core, its log, and, in an ensemble, the peer that agrees with others.
+//! A replica: the core, its transaction log and, in an ensemble, the peer that replicates with other servers.
 //!
-//! A server that stands alone commits what is on its disk. In an ensemble that is only an acknowledgement, and the peer says what is
-//! committed. Nothing here waits for a socket: what goes to other servers is taken out ([`Replica::take_out`]).
+//! A standalone server commits a transaction once it is on disk. In an ensemble that is only an
+//! acknowledgement, and the peer decides what is committed. Nothing here blocks on a socket: the caller
+//! collects the messages for other servers ([`Replica::take_out`]).
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -19,7 +20,7 @@ use crate::storage::StorageError;
 use crate::tree::{Frozen, Tree};
 use crate::txns::Txns;
 
-/// Where transactions are kept.
+/// The storage interface for transactions.
 pub(super) trait Log {
     /// Writes transactions behind all before them. How that went is told later: see [`Outcome`].
     fn append(&mut self, txns: Txns);
@@ -33,7 +34,7 @@ pub(super) trait Log {
     fn install(&mut self, tree: &Tree, sessions: &BTreeMap<i64, i32>) -> Result<(), StorageError>;
 }
 
-/// What became of transactions that were given to a log.
+/// The outcome of logging transactions.
 #[derive(Debug)]
 pub(super) enum Outcome {
     /// All transactions up to this one are durable.
@@ -42,7 +43,7 @@ pub(super) enum Outcome {
     Failed(i64, StorageError),
 }
 
-/// What other servers are to get.
+/// An outgoing network action for other servers.
 #[derive(Debug)]
 pub(super) enum Out {
     /// Nothing, but these are the servers from now on.
@@ -58,7 +59,7 @@ pub(super) enum Out {
     Snapshot(LinkId, Box<Frozen>, Vec<(i64, i32)>),
 }
 
-/// See the module's page.
+/// The core with its transaction log and, in an ensemble, its peer.
 pub(super) struct Replica<L> {
     pub(super) core: Core,
     pub(super) log: L,
@@ -162,7 +163,7 @@ impl<L: Log> Replica<L> {
             (Outcome::Committed(zxid), Some(_)) => return self.hear(Event::Logged(zxid)),
             (Outcome::Failed(_, error), _) if !error.is_disk_full() => return Err(error),
             (Outcome::Failed(_, error), None) => {
-                tracing::error!(%error, "the disk is full: writes are refused until there is room");
+                tracing::error!(%error, "the disk is full; rejecting writes until space is freed");
                 self.core.log_failed();
                 self.log.resume();
             }
@@ -181,7 +182,7 @@ impl<L: Log> Replica<L> {
     }
 
     fn fail(&mut self, durable: i64, error: &StorageError) -> Result<(), StorageError> {
-        tracing::error!(%error, "the disk is full: the others go on without this server until there is room");
+        tracing::error!(%error, "the disk is full; the ensemble continues without this server until space is freed");
         self.log.resume();
         self.failing = true;
         let told = self.step(Event::LogFailed(durable));
@@ -263,7 +264,8 @@ impl<L: Log> Replica<L> {
                 self.core.learn(&txns).map_err(|error| StorageError::BadTxn {
                     zxid: txns.first_zxid(),
                     what: format!(
-                        "the leader has sent what this version does not know, update this server: {error}"
+                        "the leader sent a transaction that this version does not support; upgrade \
+                         this server: {error}"
                     ),
                 })?;
                 let observes = self.peer.as_ref().is_some_and(|peer| peer.state() == State::Observing);

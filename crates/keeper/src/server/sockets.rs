@@ -1,4 +1,4 @@
-//! A client's socket: how bytes go over it, and what it has sent that is not yet a packet.
+//! A client socket: its transport (plaintext or TLS), and its partially received input.
 
 use mio::net::TcpStream;
 
@@ -27,7 +27,7 @@ pub(super) struct Socket {
     pub(super) lingers: bool,
 }
 
-/// How bytes go over a socket.
+/// Whether a socket uses plaintext or TLS.
 #[derive(Debug)]
 pub(super) enum Transport {
     Plain,

@@ -1,4 +1,5 @@
-//! TLS between a socket and the core: what the client sent is decrypted, what goes to it encrypted, all in memory.
+//! A client's TLS session, which decrypts its input and encrypts its output in memory, between the socket and
+//! the core.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Commands about permissions, identities and the ensemble's configuration.
+//! Shell commands for ACLs, authentication and the ensemble's configuration.
 
 use super::words::Arguments;
 use super::znodes::subtree;
@@ -103,9 +103,9 @@ pub(super) fn reconfig(context: &mut Context, arguments: &Arguments) -> Result<(
     let (add, remove) = (arguments.value("add"), arguments.value("remove"));
     let whole = file.is_some() || members.is_some();
     match (whole, add.is_some() || remove.is_some()) {
-        (false, false) => return usage("-file, -members, -add or -remove is wanted"),
-        (true, true) => return usage("-file and -members do not go with -add and -remove"),
-        _ if file.is_some() && members.is_some() => return usage("-file does not go with -members"),
+        (false, false) => return usage("one of -file, -members, -add or -remove is required"),
+        (true, true) => return usage("-file and -members cannot be combined with -add and -remove"),
+        _ if file.is_some() && members.is_some() => return usage("-file cannot be combined with -members"),
         _ => {}
     }
     let version = match arguments.value("v") {

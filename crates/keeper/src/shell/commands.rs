@@ -1,4 +1,4 @@
-//! The commands: names, usage and options.
+//! The table of shell commands, with their names, usage and options.
 
 use super::words::{Arguments, OptionSpec};
 use super::{Context, Problem, access, backup, quota, watching, znodes};

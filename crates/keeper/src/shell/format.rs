@@ -1,4 +1,4 @@
-//! How the shell shows things, as zkCli does.
+//! Formats the shell's output like zkCli.
 
 use std::fmt::Write;
 
@@ -52,7 +52,9 @@ pub(super) fn parse_acls(text: &str) -> Result<Acls, String> {
     text.split(',')
         .map(|entry| {
             parse(entry).ok_or_else(|| {
-                format!("{entry} does not have the form scheme:id:perm, with perm of the letters cdrwa")
+                format!(
+                    "{entry} does not have the form scheme:id:perm, where perm consists of the letters cdrwa"
+                )
             })
         })
         .collect()
@@ -89,9 +91,10 @@ pub(super) fn event(event_type: Option<EventType>) -> &'static str {
     }
 }
 
-/// What to do where a permission is missing.
-const HOW_TO_LOG_IN: &str = "`addauth digest USER:PASSWORD` logs in. The login of a Streamkeeper cluster is where its configuration says \
-                             (high-availability.zookeeper.client.digest), or in the file zookeeper-login in the data directory of `standalone`";
+/// The hint that is shown after a permission error.
+const HOW_TO_LOG_IN: &str = "Authenticate with `addauth digest USER:PASSWORD`. A Streamkeeper cluster's credentials are at the \
+ location in high-availability.zookeeper.client.digest, or in the file zookeeper-login in the data \
+ directory of `standalone`";
 
 /// A server's refusal.
 pub(super) fn refusal(err: i32, path: &str) -> String {

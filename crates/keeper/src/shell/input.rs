@@ -1,4 +1,5 @@
-//! Lines for the interactive shell, read by a thread so that notifications can be shown meanwhile.
+//! Reads input lines for the interactive shell on a separate thread, so that watch notifications can be
+//! printed in the meantime.
 
 use std::io::{BufRead, IsTerminal, Write};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -16,7 +17,7 @@ use rustyline::{Editor, Helper};
 use super::commands::COMMANDS;
 use super::link::Link;
 
-/// What the thread is asked for.
+/// A request to the input thread.
 enum Ask {
     /// A line, with this prompt.
     Line(String),

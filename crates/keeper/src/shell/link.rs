@@ -1,4 +1,4 @@
-//! The shell's connection: what it was asked to restore when it has to connect again.
+//! The shell's connection, which restores its session, credentials and watches when it reconnects.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use super::Problem;
 use crate::client::{Client, Error, Notification, Options};
 use crate::proto::{EventType, SetWatches};
 
-/// A connection that comes back after a loss, with its session, identities and watches.
+/// A connection that reconnects after a loss, with its session, identities and watches.
 pub(super) struct Link {
     servers: String,
     options: Options,

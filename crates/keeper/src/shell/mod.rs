@@ -1,7 +1,8 @@
-//! A shell with zkCli's commands, one-shot and interactive.
+//! A ZooKeeper shell with zkCli's commands, for one-shot and interactive use.
 //!
-//! A line is split into `words`, the first of which names a command of `commands`; what the commands show is put into zkCli's form by
-//! `format`. The connection (`link`) comes back after a loss. Lines come from `input`: a terminal with editing, or a pipe.
+//! A line is split into `words`, the first of which selects one of the `commands`. `format` prints results in
+//! zkCli's format. The connection (`link`) reconnects after a loss. Lines come from `input`: a terminal with
+//! line editing, or a pipe.
 
 mod access;
 mod backup;
@@ -103,7 +104,7 @@ fn output() -> Box<dyn Write> {
     if out.is_terminal() { Box::new(Visible(out)) } else { Box::new(out) }
 }
 
-/// What a line came to.
+/// The outcome of executing a line.
 enum Outcome {
     Done,
     Failed,
@@ -316,8 +317,8 @@ impl Shell {
                     writeln!(self.out, "{}", format!("\t{} {}", command.name, command.usage).trim_end())?;
                 }
             }
-            ("redo", _) => return Err(Problem::Usage("`redo` has no history to go by here".to_owned())),
-            _ => return Err(Problem::Usage("on or off is wanted".to_owned())),
+            ("redo", _) => return Err(Problem::Usage("`redo` has no command history here".to_owned())),
+            _ => return Err(Problem::Usage("expected on or off".to_owned())),
         }
         Ok(())
     }

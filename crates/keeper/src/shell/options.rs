@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::client::Login;
 use crate::config::{self, ClientSettings};
 
-/// What the shell is started with.
+/// The shell's command-line options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     /// `host:port,…/chroot`; empty: none was named.
@@ -30,7 +30,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// How the options are used.
+    /// The usage line of the shell.
     pub const USAGE: &str = "streamkeeper zk [-server host:port[,host:port…][/chroot]] [-client-configuration file] [-Dkey=value…] [-timeout ms] [-r] [-waitforconnection] [COMMAND…]";
 
     /// Reads the options (with one dash or two) and the command behind them.
@@ -75,7 +75,7 @@ impl Options {
                     options.command.extend(words.by_ref().cloned());
                     break;
                 }
-                _ => return Err(format!("there is no option {word}")),
+                _ => return Err(format!("unknown option {word}")),
             }
         }
         Ok(options)

@@ -1,4 +1,5 @@
-//! Quotas: znodes below `/zookeeper/quota` that hold a subtree's limits and what it has.
+//! Shell commands for quotas, which are znodes below `/zookeeper/quota` that hold a subtree's limits and
+//! usage.
 
 use super::words::Arguments;
 use super::{Context, Problem};
@@ -19,7 +20,7 @@ fn one_of(arguments: &Arguments) -> Result<Option<(&'static str, &'static str, &
     let mut given = KEYS.iter().filter_map(|(option, key)| Some((*option, *key, arguments.value(option)?)));
     let first = given.next();
     match given.next() {
-        Some((option, ..)) => Err(Problem::Usage(format!("-{option} does not go with another limit"))),
+        Some((option, ..)) => Err(Problem::Usage(format!("-{option} cannot be combined with another limit"))),
         None => Ok(first),
     }
 }
@@ -57,13 +58,12 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Pr
         return Err(Problem::Other(format!("cannot set a quota under the path: {ROOT}")));
     }
     let Some((option, key, value)) = one_of(arguments)? else {
-        return Err(Problem::Usage("one of -n, -b, -N, -B is wanted".to_owned()));
+        return Err(Problem::Usage("one of -n, -b, -N, -B is required".to_owned()));
     };
     let least = i64::from(key.starts_with("count"));
-    let value: i64 =
-        value.parse().ok().filter(|value| *value >= least).ok_or_else(|| {
-            Problem::Usage(format!("-{option} needs a number from {least} on, not `{value}`"))
-        })?;
+    let value: i64 = value.parse().ok().filter(|value| *value >= least).ok_or_else(|| {
+        Problem::Usage(format!("-{option} needs a number of at least {least}, not `{value}`"))
+    })?;
     let client = context.link.client()?;
     if client.exists(path, false)?.is_none() {
         return Err(Problem::Other(format!("{path} does not exist.")));
@@ -92,7 +92,7 @@ pub(super) fn set(context: &mut Context, arguments: &Arguments) -> Result<(), Pr
     let has = stats.get(if key.starts_with("count") { "count" } else { "bytes" });
     if value < has {
         let what = if key.starts_with("count") { "count" } else { "bytes" };
-        writeln!(context.out, "[Warning]: the {what} quota is less than what {path} has: {has}")?;
+        writeln!(context.out, "[Warning]: the {what} quota is less than the current usage of {path}: {has}")?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Commands about watches.
+//! Shell commands for watches.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(super) fn add_watch(context: &mut Context, arguments: &Arguments) -> Result<
     let mode = match arguments.value("m").map(str::to_lowercase).as_deref() {
         None | Some("persistent_recursive") => AddWatchMode::PersistentRecursive,
         Some("persistent") => AddWatchMode::Persistent,
-        Some(other) => return Err(Problem::Usage(format!("there is no mode {other}"))),
+        Some(other) => return Err(Problem::Usage(format!("unknown mode {other}"))),
     };
     set(context, path, mode)
 }
@@ -70,7 +70,7 @@ pub(super) fn watch(context: &mut Context, arguments: &Arguments) -> Result<(), 
     let path = arguments.path()?;
     set(context, path, AddWatchMode::PersistentRecursive)?;
     if context.by_key {
-        writeln!(context.err, "following {path}; Enter ends it")?;
+        writeln!(context.err, "following {path}; press Enter to stop")?;
     }
     while !(context.ended)() {
         for notification in context.link.notifications(Duration::from_millis(100)) {

@@ -1,4 +1,4 @@
-//! Lines into words, and words into options and arguments, as zkCli does both.
+//! Splits lines into words, and words into options and arguments, in the same way as zkCli.
 
 use super::Problem;
 
@@ -29,7 +29,7 @@ pub(super) fn split(line: &str) -> Vec<String> {
 /// An option of a command: its name, and whether a value follows.
 pub(super) type OptionSpec = (&'static str, bool);
 
-/// A command's words, taken apart.
+/// The parsed options and operands of a command.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Arguments {
     options: Vec<(&'static str, String)>,

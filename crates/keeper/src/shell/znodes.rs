@@ -1,4 +1,4 @@
-//! Commands about znodes and their data.
+//! Shell commands for znodes and their data.
 
 use streamkeeper_text::base64;
 
@@ -12,7 +12,7 @@ use crate::proto::{Code, Request};
 /// Whether to set a watch: `-w`, or what zkCli once took, any word behind the path.
 fn wants_watch(context: &mut Context, name: &str, arguments: &Arguments) -> Result<bool, Problem> {
     if arguments.operand(1).is_some() {
-        writeln!(context.err, "'{name} path [watch]' is old: write '{name} -w path'")?;
+        writeln!(context.err, "'{name} path [watch]' is deprecated; use '{name} -w path'")?;
     }
     Ok(arguments.has("w") || arguments.operand(1).is_some())
 }
@@ -23,13 +23,13 @@ pub(super) fn create(context: &mut Context, arguments: &Arguments) -> Result<(),
     let create = match (arguments.has("e"), arguments.has("s"), arguments.has("c"), ttl) {
         (true, _, true, _) | (_, true, true, _) => {
             return usage(
-                "-c goes neither with -e nor with -s: containers are neither ephemeral nor sequential",
+                "-c cannot be combined with -e or -s: containers are neither ephemeral nor sequential",
             );
         }
-        (true, _, _, Some(_)) => return usage("-t does not go with -e"),
-        (_, _, true, Some(_)) => return usage("-t does not go with -c"),
+        (true, _, _, Some(_)) => return usage("-t cannot be combined with -e"),
+        (_, _, true, Some(_)) => return usage("-t cannot be combined with -c"),
         (_, _, _, Some(ttl)) if !(1..=MAX_TTL_MS).contains(&ttl) => {
-            return Err(Problem::Usage(format!("-t is between 1 and {MAX_TTL_MS} ms, not {ttl}")));
+            return Err(Problem::Usage(format!("-t must be between 1 and {MAX_TTL_MS} ms, not {ttl}")));
         }
         (true, true, ..) => Create::EphemeralSequential,
         (true, false, ..) => Create::Ephemeral,
@@ -60,9 +60,10 @@ pub(super) fn delete(context: &mut Context, arguments: &Arguments) -> Result<(),
     let path = arguments.path()?;
     let mut version = arguments.number("v")?;
     if let Some(text) = arguments.operand(1) {
-        writeln!(context.err, "'delete path [version]' is old: write 'delete -v version path'")?;
-        let number =
-            text.parse().map_err(|_| Problem::Usage(format!("a version is a number, not `{text}`")))?;
+        writeln!(context.err, "'delete path [version]' is deprecated; use 'delete -v version path'")?;
+        let number = text
+            .parse()
+            .map_err(|_| Problem::Usage(format!("the version must be a number, not `{text}`")))?;
         version = version.or(Some(number));
     }
     context.link.client()?.delete(path, version.unwrap_or(-1))?;
@@ -99,7 +100,7 @@ pub(super) fn delete_all(context: &mut Context, arguments: &Arguments) -> Result
     let path = arguments.path()?;
     let batch: usize = arguments.number("b")?.unwrap_or(1000);
     if batch == 0 {
-        return Err(Problem::Usage("-b is at least 1".to_owned()));
+        return Err(Problem::Usage("-b must be at least 1".to_owned()));
     }
     let client = context.link.client()?;
     let mut all = Vec::new();

@@ -1,8 +1,8 @@
-//! Backups: a directory that any ZooKeeper server could be started with, and in it `backup.json`, which tells what else is there and comes
-//! last. A backup has one state of all znodes, and often the log that leads there from an earlier one, so that any state in between can
-//! be had as well.
+//! Backups. A backup is a data directory from which any ZooKeeper server can start, plus the manifest
+//! `backup.json`, which is written last. It contains one state of all znodes, and often the log from an
+//! earlier state, which allows point-in-time recovery in between.
 //!
-//! What is read here is never changed, and may be in use by a server.
+//! The source files are never modified, and may be in use by a server.
 
 use std::fs;
 use std::io::{self, Read};
@@ -19,36 +19,36 @@ use super::recover::{RecoverOptions, Recovered, load};
 use super::snapshot::{self, Compression};
 use super::{DataDirs, LogRange, RealDisk, StorageError, names};
 
-/// Name of the file that tells what is in a backup.
+/// The file name of a backup's manifest.
 const CONTENTS: &str = "backup.json";
 const MAX_CONTENTS_BYTES: u64 = 64 << 10;
-/// Where the time is in a logged transaction: behind the zxid.
+/// The byte range of the time in a logged transaction, after the zxid.
 const TIME_AT: std::ops::Range<usize> = 20..28;
-/// So many bytes of log are synced together, and so long is a file at most, but for the last transaction.
+/// Number of log bytes that are written per sync.
 const SYNC_BYTES: usize = 16 << 20;
 const MAX_LOG_BYTES: u64 = 1 << 30;
-/// How often a directory is read anew that a server changes meanwhile.
+/// Maximum number of attempts to read a directory that a running server modifies concurrently.
 const ATTEMPTS: u32 = 5;
 
-/// Why there is no backup, or nothing was restored from it.
+/// Why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the sentences tell")]
+#[expect(missing_docs, reason = "the error messages document the variants")]
 pub enum BackupError {
     #[error(transparent)]
     Storage(#[from] StorageError),
-    #[error("{} is not empty: name another directory", .0.display())]
+    #[error("{} is not empty; specify another directory", .0.display())]
     NotEmpty(PathBuf),
-    #[error("{} holds no data of a ZooKeeper server: {what}", .path.display())]
+    #[error("{} contains no ZooKeeper data: {what}", .path.display())]
     NoData { path: PathBuf, what: &'static str },
-    #[error("{} is no whole backup: {what}", .path.display())]
+    #[error("{} is not a complete backup: {what}", .path.display())]
     Damaged { path: PathBuf, what: String },
-    #[error("that state is not in the backup: {0}")]
+    #[error("the requested state is not in the backup: {0}")]
     OutOfReach(String),
 }
 
 type Result<T> = std::result::Result<T, BackupError>;
 
-/// What is in a backup.
+/// The manifest of a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Contents {
     /// The last transaction.
@@ -65,7 +65,7 @@ pub struct Contents {
     pub mismatches: usize,
 }
 
-/// The state that is wanted.
+/// The point in a backup's history to restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
     /// The last one.
@@ -99,12 +99,12 @@ pub fn of_directory(
     };
     let files = disk.list(&source.snapshots).context("list the directory", &source.snapshots)?;
     if files.iter().any(|name| name.starts_with(names::INSTALLED_PREFIX)) {
-        let what =
-            "a snapshot is about to take the place of all other files; try again when the server is up";
+        let what = "a snapshot is being installed to replace all other files; retry when the server is up";
         return Err(BackupError::NoData { path: source.snapshots, what });
     }
     if data_log_dir.is_none() && *newest > 0 && names::logs(&*disk, &source.logs)?.is_empty() {
-        let what = "there are snapshots and no logs: name dataLogDir as well, or the same directory again if there are none";
+        let what = "there are snapshots but no logs: specify dataLogDir too, or the same directory again if \
+         there are none";
         return Err(BackupError::NoData { path: source.logs, what });
     }
     let options = RecoverOptions::default();
@@ -158,7 +158,7 @@ pub fn of_snapshot(mut stream: impl Read, zxid: i64, to: &Path, now_ms: i64) -> 
         snapshot::copy(&RealDisk, &mut begin.chain(stream), &path).map_err(receive)?;
         let state = load(Arc::new(RealDisk), dirs, &RecoverOptions::default(), i64::MAX)?.recovered;
         if state.digest_mismatches > 0 {
-            let what = "its znodes do not have the digest that is written in it".to_owned();
+            let what = "its znodes do not match its recorded digest".to_owned();
             return Err(BackupError::Damaged { path, what });
         }
         let digest = state.tree.digest();
@@ -171,14 +171,18 @@ impl Backup {
     pub fn open(path: &Path) -> Result<Backup> {
         let contents = path.join(CONTENTS);
         let damaged = |what: String| BackupError::Damaged { path: path.into(), what };
-        let text = streamkeeper_text::read_file(&contents, MAX_CONTENTS_BYTES).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => damaged(format!(
-                "it has no {CONTENTS}, which is written last; of a copied dataDir, make a backup first, with --data-dir"
-            )),
-            _ => damaged(format!("{CONTENTS} cannot be read: {error}")),
-        })?;
+        let text =
+            streamkeeper_text::read_file(&contents, MAX_CONTENTS_BYTES).map_err(|error| {
+                match error.kind() {
+                    io::ErrorKind::NotFound => damaged(format!(
+                        "it has no {CONTENTS}, which is written last; to use a copied dataDir, first make a \
+                 backup of it with --data-dir"
+                    )),
+                    _ => damaged(format!("cannot read {CONTENTS}: {error}")),
+                }
+            })?;
         let contents = serde_json::from_str(&text).ok().as_ref().and_then(Contents::from_json);
-        let contents = contents.ok_or_else(|| damaged(format!("{CONTENTS} does not tell what it should")))?;
+        let contents = contents.ok_or_else(|| damaged(format!("{CONTENTS} is malformed")))?;
         Ok(Backup { path: path.into(), dirs: existing(path, None)?, contents })
     }
 
@@ -195,8 +199,8 @@ impl Backup {
             Moment::Zxid(wanted) if (since..=zxid).contains(&wanted) => wanted,
             Moment::Zxid(_) => {
                 return Err(BackupError::OutOfReach(match since == zxid {
-                    true => format!("it has that of transaction 0x{zxid:x} alone"),
-                    false => format!("it has those from transaction 0x{since:x} to 0x{zxid:x}"),
+                    true => format!("it has only the state as of transaction 0x{zxid:x}"),
+                    false => format!("it covers transactions 0x{since:x} to 0x{zxid:x}"),
                 }));
             }
             Moment::TimeMs(time_ms) => self.last_before(time_ms)?,
@@ -204,7 +208,8 @@ impl Backup {
         let state = load(Arc::new(RealDisk), &self.dirs, &RecoverOptions::default(), up_to)?.recovered;
         let differs = up_to == zxid && !is(&state, zxid, digest);
         if differs || state.digest_mismatches > self.contents.mismatches {
-            let what = format!("its znodes as of transaction 0x{up_to:x} are not those that were backed up");
+            let what =
+                format!("its znodes as of transaction 0x{up_to:x} differ from those that were backed up");
             return Err(BackupError::Damaged { path: self.path.clone(), what });
         }
         Ok(state)
@@ -219,7 +224,7 @@ impl Backup {
             return Err(BackupError::OutOfReach(what));
         };
         if !(since_ms..=made_ms).contains(&time_ms) {
-            let what = format!("it has those from {} to {}", second(since_ms), second(made_ms));
+            let what = format!("it covers the time from {} to {}", second(since_ms), second(made_ms));
             return Err(BackupError::OutOfReach(what));
         }
         let mut last = since;

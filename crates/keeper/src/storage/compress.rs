@@ -1,6 +1,6 @@
-//! The compressed forms of a snapshot, told by the suffix of its name: gzip, and the stream format of snappy-java's
-//! `SnappyOutputStream`, which is not Snappy's framing format: a header of 16 bytes (magic, version 1, compatible version 1), then
-//! blocks, each with its compressed length in front.
+//! Snapshot compression, selected by the file name's suffix: gzip, or the stream format of snappy-java's
+//! `SnappyOutputStream`. The latter is not Snappy's framing format: it has a 16-byte header (magic, version
+//! 1, compatible version 1), followed by blocks that are each prefixed with their compressed length.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
@@ -22,7 +22,7 @@ pub enum Compression {
 const SNAPPY_MAGIC: &[u8; 8] = b"\x82SNAPPY\0";
 const SNAPPY_VERSIONS: [u8; 8] = [0, 0, 0, 1, 0, 0, 0, 1];
 const SNAPPY_BLOCK_BYTES: usize = 32 << 10;
-/// snappy-java allows blocks of 512 MiB; nobody asks for more than some MiB.
+/// Maximum size of a Snappy block. snappy-java allows 512 MiB, but real blocks have a few MiB at most.
 const MAX_SNAPPY_BLOCK_BYTES: usize = 64 << 20;
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const BUFFER_BYTES: usize = 128 << 10;
@@ -175,7 +175,7 @@ impl<R: Read> SnappyReader<R> {
         match versions[4..] {
             // The version that a reader must at least have.
             [0, 0, 0, 0 | 1] => Ok(()),
-            _ => Err(broken("it is compressed by a later version of Snappy's stream format")),
+            _ => Err(broken("it uses a newer version of the Snappy stream format")),
         }
     }
 
@@ -187,7 +187,7 @@ impl<R: Read> SnappyReader<R> {
             let mut magic = [0; 8];
             self.file.read_exact(&mut magic)?;
             if magic != *SNAPPY_MAGIC {
-                return Err(broken("it does not begin as Snappy's streams do"));
+                return Err(broken("it has no Snappy stream header"));
             }
             self.versions()?;
             self.begun = true;
@@ -206,7 +206,7 @@ impl<R: Read> SnappyReader<R> {
         }
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_SNAPPY_BLOCK_BYTES {
-            return Err(broken(format!("a compressed block cannot have {length} bytes")));
+            return Err(broken(format!("invalid compressed block length {length}")));
         }
         self.packed.clear();
         if (&mut self.file).take(length as u64).read_to_end(&mut self.packed)? < length {
@@ -214,7 +214,7 @@ impl<R: Read> SnappyReader<R> {
         }
         let plain = snap::raw::decompress_len(&self.packed).map_err(|error| broken(error.to_string()))?;
         if plain > MAX_SNAPPY_BLOCK_BYTES {
-            return Err(broken(format!("a block cannot have {plain} bytes")));
+            return Err(broken(format!("invalid uncompressed block length {plain}")));
         }
         self.plain.resize(plain, 0);
         snap::raw::Decoder::new()

@@ -1,4 +1,5 @@
-//! The directories `version-2` below `dataDir` and `dataLogDir`, open for one server at a time.
+//! Opens and locks the `version-2` directories below `dataDir` and `dataLogDir`, so that only one server uses
+//! them at a time.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,12 +10,13 @@ use super::{install, names};
 
 /// Name of the directory in which ZooKeeper's files of format version 2 are.
 const VERSION_DIR: &str = "version-2";
-/// Is locked, and otherwise empty. Beside `version-2`, where ZooKeeper's tools look at every file.
+/// An empty lock file. It is next to `version-2`, because ZooKeeper's tools inspect every file inside that
+/// directory.
 const LOCK_FILE: &str = ".streamkeeper.lock";
 /// Permits an empty database once, as `zookeeper-server-initialize` makes it.
 const INITIALIZE_FILE: &str = "initialize";
 
-/// Where the files are. The lock goes with the value.
+/// The snapshot and log directories. They stay locked until this is dropped.
 #[derive(Debug)]
 pub struct DataDirs {
     /// Directory of the snapshots.
@@ -133,7 +135,8 @@ fn lock_file(file: File, dir: &Path, path: PathBuf) -> Result<File> {
         Ok(()) => Ok(file),
         Err(Errno::WOULDBLOCK) => Err(StorageError::InUse(dir.into())),
         Err(Errno::NOTSUP | Errno::NOSYS | Errno::NOLCK) => {
-            tracing::warn!(path = %path.display(), "this file system cannot lock files: start one server only");
+            tracing::warn!(path = %path.display(), "this file system does not support file locks; make sure that only one server uses the \
+             directory");
             Ok(file)
         }
         Err(error) => Err(StorageError::Io { action: "lock", path, source: error.into() }),

@@ -1,7 +1,8 @@
-//! The seam between the storage and the operating system's files, so that a test can take the power away.
+//! The file system interface of the storage layer, which lets tests simulate power loss.
 //!
-//! Nothing is durable before it is synced: contents by [`DiskFile::sync_data`], names by [`Disk::sync_dir`]. Neither implies the
-//! other; whoever creates, renames or removes a file syncs its directory before it counts on that.
+//! Nothing is durable before it is synced: file contents by [`DiskFile::sync_data`], and directory entries by
+//! [`Disk::sync_dir`]. Neither implies the other. Code that creates, renames or removes a file must sync its
+//! directory before it relies on the change.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};

@@ -1,4 +1,5 @@
-//! What a member of an ensemble has promised: the files `acceptedEpoch` and `currentEpoch` beside the snapshots, each a number in decimal.
+//! Persists an ensemble member's epochs in the files `acceptedEpoch` and `currentEpoch` next to the
+//! snapshots, each as a decimal number.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -11,11 +12,11 @@ use crate::ensemble::{Epochs, zxid};
 
 const ACCEPTED: &str = "acceptedEpoch";
 const CURRENT: &str = "currentEpoch";
-/// Behind a name: the file is being written. Apache's servers write to the same ones.
+/// The suffix of a file that is being written. Apache's servers use the same names.
 const TEMPORARY_SUFFIX: &str = ".tmp";
 /// An empty file of ZooKeeper 3.4: `currentEpoch` may be behind.
 const UPDATING: &str = "updatingEpoch";
-/// No number is longer.
+/// Maximum size of an epoch file.
 const MAX_BYTES: u64 = 64;
 
 /// Reads the promises of a server whose newest transaction is `last_zxid`, and writes those that are missing or were not written any more.
@@ -43,7 +44,7 @@ pub fn read(disk: &dyn Disk, dirs: &DataDirs, last_zxid: i64) -> Result<Epochs> 
         tracing::warn!(
             from = found.current,
             to = epochs.current,
-            "the server had stopped before it could note the epoch of its newest transaction"
+            "the server stopped before it recorded the epoch of its newest transaction"
         );
     }
     write(disk, dirs, epochs)?;

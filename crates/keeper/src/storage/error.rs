@@ -1,4 +1,4 @@
-//! What can go wrong with files: each sentence says which file, where, what, and what to do.
+//! Storage errors. Each message states the file, the position, the cause and the remedy.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,9 +18,10 @@ pub enum StorageError {
     },
     /// A transaction log that is not merely torn at its end.
     #[error(
-        "the transaction log {} is damaged at offset {offset}: {what}; restore this file from a backup. If there is none \
-         and it is acceptable to lose every transaction from that offset on: copy the directory, move all later logs away, \
-         and cut this one to its first {offset} bytes, or move it away too to have no more than the newest snapshot holds",
+        "the transaction log {} is corrupt at offset {offset}: {what}; restore this file from a \
+         backup. If there is none, and losing every transaction from that offset on is acceptable: \
+         copy the directory, move all later logs away, and truncate this one to its first {offset} \
+         bytes, or move it away too to keep only what the newest snapshot holds",
         .path.display()
     )]
     DamagedLog {
@@ -33,8 +34,8 @@ pub enum StorageError {
     },
     /// A snapshot that cannot be read whole.
     #[error(
-        "the snapshot {} is damaged at offset {offset} of its contents: {what}; restore it from a copy, or move it \
-         away to start from an older one",
+        "the snapshot {} is corrupt at offset {offset} of its contents: {what}; restore it from a \
+         copy, or move it away to start from an older one",
         .path.display()
     )]
     DamagedSnapshot {
@@ -47,7 +48,7 @@ pub enum StorageError {
     },
     /// The newest snapshot is damaged, and an older one with the logs since does not lead as far.
     #[error(
-        "{damaged}; the older snapshot {} does not replace it, since the transaction logs {what}",
+        "{damaged}; the older snapshot {} cannot replace it, since the transaction logs {what}",
         .older.display()
     )]
     NoWayAround {
@@ -72,8 +73,9 @@ pub enum StorageError {
     },
     /// No snapshot is old enough.
     #[error(
-        "the state as of transaction 0x{zxid:x} is not in {}: no snapshot there is that old; if this server is a member of \
-         an ensemble, stop it, move its version-2 away, and start it again: it gets everything from the leader",
+        "the state as of transaction 0x{zxid:x} is not in {}: no snapshot there is that old; if this \
+         server is a member of an ensemble, stop it, move its version-2 away, and restart it to \
+         resynchronize from the leader",
         .snapshots.display()
     )]
     NoSnapshotBefore {
@@ -83,7 +85,7 @@ pub enum StorageError {
         snapshots: PathBuf,
     },
     /// The logs leave transactions out, or no longer have them.
-    #[error("the transactions behind 0x{after:x} are not in {}: a snapshot is needed instead of them", .logs.display())]
+    #[error("the transactions after 0x{after:x} are not in {}: a snapshot is needed instead", .logs.display())]
     MissingTxns {
         /// Directory of the logs.
         logs: PathBuf,
@@ -92,8 +94,8 @@ pub enum StorageError {
     },
     /// A file that tells an epoch does not.
     #[error(
-        "{} should hold the number of an epoch, and {what}: write the epoch of the newest transaction into it, or a later one \
-         that another member of the ensemble has there",
+        "{} should hold an epoch number, but {what}: write the epoch of the newest transaction into \
+         it, or a later one from the same file on another member of the ensemble",
         .path.display()
     )]
     BadEpoch {
@@ -104,8 +106,9 @@ pub enum StorageError {
     },
     /// There are transactions of an epoch that this server never agreed to.
     #[error(
-        "the newest transaction, 0x{zxid:x}, is of a later epoch than {} says, which is {accepted}: if this directory was \
-         restored or copied from another server, remove currentEpoch and acceptedEpoch there",
+        "the newest transaction, 0x{zxid:x}, has a later epoch than the one in {}, which is \
+         {accepted}: if this directory was restored or copied from another server, remove \
+         currentEpoch and acceptedEpoch there",
         .path.display()
     )]
     UnknownEpoch {
@@ -157,7 +160,7 @@ impl StorageError {
     }
 }
 
-/// Says what was being done to which file when the operating system refused.
+/// Adds the operation and the file path to an I/O error.
 pub(super) trait Context<T> {
     fn context(self, action: &'static str, path: &std::path::Path) -> Result<T>;
 }

@@ -1,11 +1,14 @@
-//! A snapshot from the leader takes the place of everything, also of what is newer and was never agreed on.
+//! Installs a snapshot from the leader. It replaces all local data, including newer transactions that were
+//! never committed.
 //!
-//! It is written beside the other files. The moment it is renamed to `.installed.snapshot.<zxid>` decides: before it, nothing has
-//! happened; after it, whoever opens the directory puts all other logs and snapshots aside first, and then gives it its name.
+//! The snapshot is written next to the other files. Its rename to `.installed.snapshot.<zxid>` is the commit
+//! point. Before it, nothing has changed. After it, the next process that opens the directory first sets all
+//! other logs and snapshots aside, and then gives the snapshot its final name.
 //!
-//! Put aside means: `replaced.` is in front of their names, until [`purge`](super::purge()) removes them. A leader may have been elected by
-//! servers that had lost their disks, and then these are the last files that have everything. If there are such files already, those
-//! stay, and the others are removed: a server that gets one snapshot after the other must not fill its disk.
+//! Files that are set aside get the prefix `replaced.`, until [`purge`](super::purge()) removes them. If the
+//! leader was elected by servers that had lost their disks, these are the last files with all the data. If
+//! such files already exist, they are retained and the others are removed, so that a server that receives
+//! repeated snapshots does not fill its disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +21,7 @@ use super::recover::RecoverOptions;
 use super::{names, snapshot};
 use crate::tree::Frozen;
 
-/// Behind the prefix of a snapshot for which the other files are not put aside, but removed.
+/// A second prefix, for a snapshot whose installation removes the other files instead of setting them aside.
 const AGAIN_PREFIX: &str = "again.";
 
 /// Replaces all that is stored by a snapshot; `sessions`: ids and timeouts in ms. What follows goes to the log that this returns. An
@@ -55,7 +58,7 @@ pub(super) fn finish(disk: &dyn Disk, dirs: &DataDirs) -> Result<()> {
         names::snapshot_zxid(last_name).map(|_| (dir.join(name), dir.join(last_name), again))
     });
     let Some((path, last_path, again)) = installed else { return Ok(()) };
-    tracing::info!(path = %last_path.display(), "a snapshot takes the place of all other files");
+    tracing::info!(path = %last_path.display(), "installing a snapshot that replaces all other files");
     let old = names::logs(disk, &dirs.logs)?.into_iter().chain(names::snapshots(disk, dir)?);
     for (_, path) in old {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -63,14 +66,14 @@ pub(super) fn finish(disk: &dyn Disk, dirs: &DataDirs) -> Result<()> {
             true => disk.remove(&path).context("remove", &path)?,
             false => {
                 let aside = path.with_file_name(format!("{}{name}", names::REPLACED_PREFIX));
-                disk.rename(&path, &aside).context("put aside", &path)?;
+                disk.rename(&path, &aside).context("set aside", &path)?;
             }
         }
     }
     disk.sync_dir(&dirs.logs).context("sync the directory", &dirs.logs)?;
     // Before the snapshot has its name: a newer one that came back would hide it.
     disk.sync_dir(dir).context("sync the directory", dir)?;
-    disk.rename(&path, &last_path).context("give the snapshot its name", &last_path)?;
+    disk.rename(&path, &last_path).context("rename the snapshot to", &last_path)?;
     disk.sync_dir(dir).context("sync the directory", dir)
 }
 

@@ -1,10 +1,12 @@
-//! Writing the transaction log.
+//! Writes the transaction log.
 //!
-//! A file begins with a header (`ZKLG`, version 2, database id) and holds one entry per transaction: Adler-32 of its bytes as a
-//! 64-bit integer, their length, the bytes, `B`. Zeros up to the file's preallocated length follow.
+//! A file starts with a header (`ZKLG`, version 2, database id), and holds one entry per transaction: the
+//! Adler-32 of its bytes as a 64-bit integer, their length, the bytes, and `B`. The rest of the preallocated
+//! file is zeros.
 //!
-//! What [`TxnLog::commit`] has returned `Ok` for survives a power loss; what it has returned an error for is never taken for good by
-//! anything written later: the file is cut behind its last good entry first, and the next entry begins a file of its own.
+//! Transactions for which [`TxnLog::commit`] returned `Ok` survive a power loss. Those for which it returned
+//! an error are never made valid by later writes: the file is first truncated after its last good entry, and
+//! the next entry starts a new file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,9 +29,9 @@ pub(super) const HEADER_BYTES: u64 = 16;
 pub(super) const ENTRY_HEAD_BYTES: usize = 12;
 /// Last byte of an entry.
 pub(super) const ENTRY_END: u8 = b'B';
-/// A transaction is not longer; `jute.maxbuffer` keeps them far below.
+/// Maximum size of a transaction. `jute.maxbuffer` keeps them far below it.
 pub(super) const MAX_TXN_BYTES: usize = 256 << 20;
-/// When what is left of the preallocated length gets less, more is preallocated. ZooKeeper's number.
+/// More space is preallocated when less than this remains. The value is ZooKeeper's.
 const PREALLOCATE_AHEAD_BYTES: u64 = 4096;
 
 /// How the log is written.
@@ -116,7 +118,7 @@ impl TxnLog {
     pub fn append(&mut self, zxid: i64, txn: &[u8]) -> Result<()> {
         let bad = |what| Err(StorageError::BadTxn { zxid, what });
         if zxid <= self.last_zxid {
-            return bad(format!("0x{:x} was logged before", self.last_zxid));
+            return bad(format!("0x{:x} was already logged", self.last_zxid));
         }
         if txn.is_empty() || txn.len() > MAX_TXN_BYTES {
             return bad(format!("it has {} bytes, and must have between 1 and {MAX_TXN_BYTES}", txn.len()));
@@ -146,7 +148,7 @@ impl TxnLog {
         if let Err(error) = written {
             self.last_zxid = self.committed_zxid;
             if let Err(again) = self.settle_doubts() {
-                tracing::error!(%again, "a failed write to the transaction log could not be taken back yet");
+                tracing::error!(%again, "cannot roll back a failed write to the transaction log yet");
             }
             return Err(error);
         }
@@ -164,7 +166,7 @@ impl TxnLog {
         if let Some(mut open) = self.file.take() {
             // Only zeros are behind the end: whether the disk learns of the cut does not matter.
             if let Err(error) = open.file.set_len(open.end) {
-                tracing::warn!(path = %open.path.display(), %error, "cannot give back what was preallocated");
+                tracing::warn!(path = %open.path.display(), %error, "cannot release the preallocated space");
             }
         }
         Ok(())
@@ -202,7 +204,7 @@ impl TxnLog {
 
     /// Bytes that can still be written to the disk.
     pub fn free_space(&self) -> Result<u64> {
-        self.disk.free_space(&self.dir).context("ask for the free space of", &self.dir)
+        self.disk.free_space(&self.dir).context("query the free space of", &self.dir)
     }
 
     fn write_buffer(&mut self) -> Result<()> {
@@ -280,7 +282,7 @@ pub(super) fn cut(disk: &dyn Disk, dir: &Path, path: &Path, good_end: Option<u64
     match good_end {
         Some(end) => {
             let mut file = disk.modify(path).context("open the transaction log", path)?;
-            file.set_len(end).context("cut the transaction log", path)?;
+            file.set_len(end).context("truncate the transaction log", path)?;
             file.sync_data().context("sync the transaction log", path)
         }
         None => {

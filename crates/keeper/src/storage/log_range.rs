@@ -1,4 +1,4 @@
-//! A part of the log, for another server that lacks it.
+//! Reads a range of the transaction log, to send it to a server that is missing it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,14 +13,16 @@ use super::names;
 use crate::ensemble::zxid;
 use crate::txns::{Proposals, Txns};
 
-/// About so many bytes of transactions come at once.
+/// Approximate size of one batch of transactions.
 const BATCH_BYTES: usize = 256 << 10;
-/// Where the zxid is in a transaction: behind the client's id and its number of the request.
+/// The byte range of the zxid in a transaction, after the client id and the cxid.
 const ZXID_AT: std::ops::Range<usize> = 12..20;
 
-/// The transactions behind one zxid and up to another, as they were logged. The log may be written to meanwhile, and old files removed.
+/// The logged transactions after one zxid and up to another. The log may be appended to, and old files
+/// removed, while it is read.
 ///
-/// Either all come, in order, or an error: [`StorageError::MissingTxns`] if the log does not hold them any more.
+/// It yields either all of them in order, or an error: [`StorageError::MissingTxns`] if the log no longer
+/// holds them.
 pub struct LogRange {
     disk: Arc<dyn Disk>,
     logs: PathBuf,
@@ -103,7 +105,7 @@ impl LogRange {
     fn entry(&mut self, batch: &mut Proposals) -> Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
         let Some(zxid) = self.entry.get(ZXID_AT).and_then(|bytes| bytes.try_into().ok()) else {
-            let what = "no transaction is in it".into();
+            let what = "the entry contains no transaction".into();
             return Err(StorageError::DamagedLog { path: file.path.clone(), offset: file.at, what });
         };
         let zxid = i64::from_be_bytes(zxid);

@@ -1,9 +1,9 @@
-//! Reading the transaction log.
+//! Reads the transaction log.
 //!
-//! Either every committed transaction comes out, in order, or an error that names file and offset. What may be dropped is a tail that
-//! was never committed: an entry that is not whole, with nothing valid behind it, at the end of the last file. At the end of an earlier
-//! file it may be dropped only if the next file begins with the very transaction that the tail would have held: a server died
-//! within a write, was started again, and gave out the same number anew.
+//! It yields every committed transaction in order, or an error with the file and offset. Only an uncommitted
+//! tail may be dropped: an incomplete entry at the end of the last file, with nothing valid after it. At the
+//! end of an earlier file, such a tail may be dropped only if the next file starts with the zxid that the
+//! tail would have held. In that case the server crashed during a write, restarted, and reused the zxid.
 
 use std::collections::VecDeque;
 use std::io::{self, BufReader, Read};
@@ -42,7 +42,7 @@ pub struct LogReader {
     gaps: usize,
 }
 
-/// The end of a log that was never committed.
+/// An incomplete tail of a log, which was never committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TornTail {
     /// The file.
@@ -55,7 +55,7 @@ pub struct TornTail {
     pub what: String,
 }
 
-/// Where the transactions begin that were not to be read.
+/// The position of the first transaction after the requested range.
 #[derive(Debug)]
 pub(super) struct Beyond {
     /// The first of them.
@@ -171,7 +171,7 @@ impl LogReader {
         for TornTail { path, good_end, offset, what } in &self.torn {
             tracing::warn!(
                 path = %path.display(), offset, what,
-                "the transaction log ends in an entry that was never committed; it is cut off"
+                "the transaction log ends in an entry that was never committed; truncating it"
             );
             log::cut(&*self.disk, path.parent().unwrap_or(Path::new(".")), path, *good_end)?;
         }
@@ -195,7 +195,7 @@ impl LogReader {
         let at = file.at;
         let damaged = |what| StorageError::DamagedLog { path: file.path.clone(), offset: at, what };
         let txn = LoggedTxn::read(&self.entry)
-            .map_err(|error| damaged(format!("no transaction is in it: {error}")))?;
+            .map_err(|error| damaged(format!("the entry contains no valid transaction: {error}")))?;
         let zxid = txn.header.zxid;
         let first = self.last_zxid == i64::MIN;
         if zxid < self.last_zxid {
@@ -210,7 +210,7 @@ impl LogReader {
                 return Err(StorageError::DamagedLog {
                     path: torn.path.clone(),
                     offset: torn.offset,
-                    what: format!("{}, and later files go on with transaction 0x{zxid:x}", torn.what),
+                    what: format!("{}, and later files continue with transaction 0x{zxid:x}", torn.what),
                 });
             }
             self.unproven = 0;
@@ -248,7 +248,7 @@ impl LogReader {
             // Also when the file's end cuts the zeros short.
             (Tail::Zeros, _) if at > 0 => return Ok(()),
             (Tail::Zeros, broken) => broken.unwrap_or_default(),
-            (Tail::Torn, broken) => broken.unwrap_or_else(|| "there is something behind a gap".into()),
+            (Tail::Torn, broken) => broken.unwrap_or_else(|| "there is data after a gap".into()),
             (Tail::Middle(found), broken) => {
                 let broken = broken.unwrap_or_else(|| "the entry is missing".into());
                 let what = format!("{broken}, and {found}");
@@ -304,7 +304,7 @@ impl LogFile {
         let left = self.length.saturating_sub(self.at + ENTRY_HEAD_BYTES as u64);
         let length = match usize::try_from(length) {
             Ok(length) if length > 0 && length <= MAX_TXN_BYTES => length,
-            _ => return Ok(Step::Broken(format!("an entry cannot have the length {length}"))),
+            _ => return Ok(Step::Broken(format!("invalid entry length {length}"))),
         };
         if length as u64 >= left {
             return Ok(Step::Broken(format!("an entry of {length} bytes does not fit into the file")));
@@ -314,7 +314,7 @@ impl LogFile {
             return Ok(Step::Broken("the file ends within an entry".into()));
         }
         if bytes.pop() != Some(ENTRY_END) {
-            return Ok(Step::Broken("the entry's end is not marked".into()));
+            return Ok(Step::Broken("the entry's end marker is missing".into()));
         }
         if checksum(bytes) != sum {
             return Ok(Step::Broken("the entry's checksum is wrong".into()));
@@ -338,7 +338,7 @@ fn is_begun(header: &[u8; HEADER_BYTES as usize]) -> bool {
 
 /// Makes a file durable that another process may have written, and its name.
 pub(super) fn make_durable(disk: &dyn Disk, path: &Path) -> Result<()> {
-    let mut file = disk.modify(path).context("open for a sync", path)?;
+    let mut file = disk.modify(path).context("open for syncing", path)?;
     file.sync_data().context("sync", path)?;
     let dir = path.parent().unwrap_or(Path::new("."));
     disk.sync_dir(dir).context("sync the directory", dir)

@@ -1,8 +1,9 @@
-//! What is behind the last good entry of a log: padding, a torn write, or damage.
+//! Classifies the bytes after the last good entry of a log as padding, a torn write, or corruption.
 //!
-//! Damage is whatever has a valid entry behind it, with one exception. A commit may span several pages of memory, of which the system
-//! writes out any before the power goes: a page that never arrived reads as zeros from the end of the good entries, or from a page's
-//! begin, to a page's end. Behind such a hole nothing was ever acknowledged, for that takes a sync of all pages.
+//! They are corruption if a valid entry follows them, with one exception. A commit may span several memory
+//! pages, any subset of which the system may write before a power loss. An unwritten page reads as zeros,
+//! from the end of the good entries or from the start of a page, to the end of a page. Nothing after such a
+//! hole was ever acknowledged, because that requires a sync of all pages.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -13,7 +14,7 @@ use super::log_reader::checksum;
 use crate::jute::Reader;
 use crate::txn::LoggedTxn;
 
-/// What is behind the last good entry.
+/// The classification of the bytes after the last good entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Tail {
     /// Nothing but zeros.
@@ -24,9 +25,10 @@ pub(super) enum Tail {
     Middle(String),
 }
 
-/// No commit is longer. A tail that is, is no torn write.
+/// Maximum size of a commit. A longer tail is not a torn write.
 const MAX_COMMIT_BYTES: u64 = 64 << 20;
-/// Bytes that are checksummed in search of a valid entry before the file is refused. Only a forged file takes more.
+/// Maximum number of bytes that are checksummed in search of a valid entry before the file is rejected. Only
+/// a forged file needs more.
 const MAX_EFFORT_BYTES: usize = 1 << 30;
 /// Pages of memory, as the system writes them out.
 const PAGE_BYTES: u64 = 4096;
@@ -43,7 +45,7 @@ pub(super) fn inspect(
 ) -> io::Result<Tail> {
     let Some(end) = end_of_data(disk, path, at)? else { return Ok(Tail::Zeros) };
     if end - at > MAX_COMMIT_BYTES {
-        return Ok(Tail::Middle(format!("there are {} more bytes behind it", end - at)));
+        return Ok(Tail::Middle(format!("{} more bytes follow it", end - at)));
     }
     let mut bytes = Vec::new();
     disk.read(path, at)?.take(end.min(length) - at).read_to_end(&mut bytes)?;
@@ -53,8 +55,8 @@ pub(super) fn inspect(
     }
     let offset = at + offset as u64;
     Ok(Tail::Middle(match zxid {
-        Some(zxid) => format!("transaction 0x{zxid:x} is whole behind it, at offset {offset}"),
-        None => format!("too much that looks like entries is behind it, up to offset {offset}"),
+        Some(zxid) => format!("a complete transaction 0x{zxid:x} follows it at offset {offset}"),
+        None => format!("too many possible entries follow it, up to offset {offset}"),
     }))
 }
 
@@ -193,7 +195,7 @@ mod tests {
         let mut damaged = whole.clone();
         damaged[ends[5] as usize..3000].fill(0);
         assert!(
-            matches!(tail(&disk, &damaged, ends[5]), Tail::Middle(what) if what.contains("is whole behind it"))
+            matches!(tail(&disk, &damaged, ends[5]), Tail::Middle(what) if what.contains("a complete transaction"))
         );
 
         // The last entry, in part.

@@ -1,21 +1,25 @@
-//! The storage: ZooKeeper's own files, read and written, so that a data directory of Apache ZooKeeper opens here and back.
+//! Reads and writes ZooKeeper's own file formats, so that data directories can be moved between Apache
+//! ZooKeeper and this server.
 //!
-//! The invariant: what [`TxnLog::commit`] has acknowledged is in what [`recover()`] returns, whatever happens in between, or `recover`
-//! says which file is damaged, and where. Nothing is taken from a file in silence that was not whole.
+//! Invariant: every transaction that [`TxnLog::commit`] has acknowledged is in the result of [`recover()`],
+//! whatever happens in between, or `recover` reports which file is corrupt, and where. Incomplete data is
+//! never accepted silently.
 //!
-//! - [`disk`]: the seam to the operating system; [`sim`]: a disk for tests, from which the power can be taken
-//! - [`log`]: writing the transaction log; [`log_reader`]: reading it, with `log_tail` judging how it ends
-//! - [`snapshot`]: writing snapshots; [`snapshot_reader`]: reading them; `compress`: their compressed forms
-//! - [`dirs`]: the directories, for one server at a time; `names`: the names of the files in them
-//! - [`recover`](mod@recover): from files to a tree; [`purge`](mod@purge): removing what no longer helps with that
+//! - [`disk`]: the file system interface; [`sim`]: a simulated disk with power loss, for tests
+//! - [`log`]: writing the transaction log; [`log_reader`]: reading it, with `log_tail` classifying how it
+//!   ends
+//! - [`snapshot`]: writing snapshots; [`snapshot_reader`]: reading them; `compress`: their compression
+//! - [`dirs`]: the locked data directories; `names`: the file names in them
+//! - [`recover`](mod@recover): rebuilding the tree from the files; [`purge`](mod@purge): removing obsolete
+//!   files
+//! - [`backup`]: backups and point-in-time recovery
 //!
-//! - [`backup`]: copies from which any state can be had again
+//! An ensemble member also needs:
 //!
-//! A member of an ensemble also needs:
-//!
-//! - [`epochs`]: what it has promised
-//! - [`log_range`]: a part of the log, for those who lack it
-//! - [`truncate`](mod@truncate): forgetting what was never agreed on; [`install`](mod@install): taking everything anew
+//! - [`epochs`]: its accepted and current epoch
+//! - [`log_range`]: a range of the log, for learners that are missing it
+//! - [`truncate`](mod@truncate): dropping uncommitted transactions; [`install`](mod@install): replacing all
+//!   data with the leader's snapshot
 
 pub mod backup;
 mod compress;

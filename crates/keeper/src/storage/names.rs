@@ -6,12 +6,14 @@ use super::disk::Disk;
 use super::error::{Context, Result};
 use super::snapshot::Compression;
 
-/// Where a snapshot is written to before it gets its name. ZooKeeper takes no file for a snapshot whose name does not begin so.
+/// The prefix of a snapshot that is still being written. ZooKeeper does not treat such a file as a snapshot.
 pub(super) const TEMPORARY_PREFIX: &str = ".snapshot.";
 
-/// A snapshot whose name begins so takes the place of all other files, which go before it gets its name.
+/// The prefix of a snapshot that replaces all other files. They are set aside or removed before it gets its
+/// final name.
 pub(super) const INSTALLED_PREFIX: &str = ".installed.";
-/// In front of the names of files whose place a snapshot has taken. No server reads them; an administrator may want them back.
+/// The prefix of files that a snapshot has replaced. No server reads them, but an administrator may want to
+/// recover them.
 pub(super) const REPLACED_PREFIX: &str = "replaced.";
 
 /// The name of the log that begins with `zxid`.

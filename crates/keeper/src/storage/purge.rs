@@ -1,4 +1,4 @@
-//! Removing old files: all but the newest snapshots, and the logs that none of those needs.
+//! Purges old files: all but the newest snapshots, and the logs that none of those snapshots needs.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use super::error::{Context, Result};
 use super::snapshot::Compression;
 use super::{install, names};
 
-/// ZooKeeper keeps at least so many snapshots.
+/// The minimum number of snapshots that ZooKeeper retains.
 pub const MIN_KEPT: usize = 3;
 
 /// Keeps the newest `keep` snapshots (at least [`MIN_KEPT`]) and the logs since the oldest of them, with the log that begins before it.

@@ -1,4 +1,4 @@
-//! From files to a tree: the newest snapshot, and what the log says came after it.
+//! Recovers the tree from disk: loads the newest snapshot, and replays the log after it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ impl Default for RecoverOptions {
     }
 }
 
-/// What the files came to.
+/// The result of recovery: the tree, the sessions and the open log.
 #[derive(Debug)]
 pub struct Recovered {
     /// The znodes; [`Tree::last_zxid`] is the newest transaction.
@@ -148,7 +148,7 @@ pub(super) fn load(
     }
 }
 
-/// What was read, before anything is written.
+/// The state that recovery has read, before anything is written.
 pub(super) struct Loaded {
     pub(super) recovered: Recovered,
     /// At its end.
@@ -169,7 +169,7 @@ impl Loaded {
     }
 }
 
-/// What the replay begins with.
+/// The snapshot from which the log replay starts.
 struct Begin {
     snapshot: Snapshot,
     path: Option<PathBuf>,
@@ -193,7 +193,7 @@ impl Begin {
                 Ok(snapshot) if snapshot.newest_zxid() > up_to => above.push(path),
                 Ok(snapshot) => return Ok(Some(Begin { snapshot, path: Some(path), newer_damaged, above })),
                 Err(error @ StorageError::DamagedSnapshot { .. }) => {
-                    tracing::error!(%error, "a snapshot cannot be read; an older one is tried");
+                    tracing::error!(%error, "cannot read a snapshot; trying an older one");
                     newer_damaged.get_or_insert((error, zxid));
                 }
                 Err(error) => return Err(error),
@@ -242,7 +242,7 @@ fn replay(
     check.end(&tree);
     if let Some((damaged, zxid)) = newer_damaged {
         let what = match complete {
-            false => Some("leave something out".to_string()),
+            false => Some("have a gap".to_string()),
             true if tree.last_zxid() < zxid => Some(format!("end with 0x{:x}", tree.last_zxid())),
             true => None,
         };
@@ -250,7 +250,7 @@ fn replay(
         if let Some(what) = what {
             return Err(StorageError::NoWayAround { damaged: Box::new(damaged), older, what });
         }
-        tracing::error!(older = %older.display(), "a damaged snapshot was replaced by an older one and the logs since");
+        tracing::error!(older = %older.display(), "recovered from an older snapshot and the later logs, because a newer snapshot is corrupt");
     }
     let log = TxnLog::new(disk, &dirs.logs, tree.last_zxid(), options.log.clone());
     let recovered = Recovered {
@@ -280,8 +280,8 @@ fn extend(since: &mut i64, ranges: &mut Vec<(i64, i64)>, last: i64, zxid: i64) {
     }
 }
 
-/// Compares the tree with the digests in snapshot and log, once it can be equal: a fuzzy snapshot has parts of what came up to its
-/// digest's transaction.
+/// Verifies the tree against the digests in the snapshot and the log, as soon as they can match. A fuzzy
+/// snapshot contains parts of the transactions up to its digest's zxid.
 struct DigestCheck {
     enabled: bool,
     snapshot: Option<SnapshotDigest>,
@@ -335,7 +335,8 @@ impl DigestCheck {
         self.mismatches += 1;
         if self.mismatches == 1 {
             tracing::error!(
-                "the first digest that differs is that of transaction 0x{zxid:x}: {written} was logged, {found} was found"
+                "the first digest mismatch is at transaction 0x{zxid:x}: {written} was logged, \
+                 {found} was computed"
             );
         }
     }
@@ -347,9 +348,10 @@ impl DigestCheck {
         if self.mismatches > 0 {
             tracing::error!(
                 mismatches = self.mismatches,
-                "the znodes are not what the server that wrote the log had: keep a copy of dataDir and dataLogDir, compare the \
-                 znodes with a backup or with what their users expect, and report it; digests are of the znodes as they are \
-                 now from the next snapshot on"
+                "digest mismatch: the znodes differ from those of the server that wrote the log. \
+                 Keep a copy of dataDir and dataLogDir, compare the znodes with a backup or with \
+                 what their applications expect, and report it; from the next snapshot on, digests \
+                 reflect the current znodes"
             );
         }
         if let Some(SnapshotDigest { zxid, .. }) = self.snapshot {

@@ -1,7 +1,7 @@
-//! A disk in memory, for tests. It remembers what was synced, and forgets the rest when the power goes.
+//! An in-memory disk for tests, which retains synced data and loses the rest on a simulated power loss.
 //!
-//! After [`SimDisk::stop_at`] or [`SimDisk::power_loss`], what was not synced is there or not, as a seed decides: contents up to any
-//! byte, or any pages of them; names one by one.
+//! After [`SimDisk::stop_at`] or [`SimDisk::power_loss`], a seed decides which unsynced changes survive: file
+//! contents up to any byte or any subset of pages, and directory entries individually.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Cursor, Read};
@@ -12,7 +12,7 @@ use super::disk::{Disk, DiskFile};
 
 const PAGE_BYTES: usize = 4096;
 
-/// See the module's page. Clones are the same disk.
+/// An in-memory disk that can simulate power loss. Clones share the same disk.
 #[derive(Clone, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -188,7 +188,7 @@ impl SimDisk {
     fn change(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.lock();
         if state.stop_at.is_some_and(|stop_at| state.operations >= stop_at) {
-            return Err(io::Error::other("the power is gone"));
+            return Err(io::Error::other("simulated power loss"));
         }
         state.operations += 1;
         Ok(state)
@@ -316,7 +316,7 @@ impl Disk for SimDisk {
     }
 }
 
-/// Counts what is read.
+/// A reader that counts the bytes read.
 struct Counted {
     bytes: Cursor<Vec<u8>>,
     disk: SimDisk,

@@ -1,10 +1,13 @@
-//! Writing a snapshot: header (`ZKSN`, version 2, database id -1), sessions, lists of permissions, znodes with parents first, a `/` as
-//! end mark, a seal; the tree's digest, a seal; the last transaction, a seal. A seal is the Adler-32 of all that is in front of it, and
-//! `/` once more. ZooKeeper before 3.9 ends with the digest, before 3.6 with the first seal; each reads the files of the later ones.
+//! Writes snapshots. The layout is: the header (`ZKSN`, version 2, database id -1), sessions, ACLs, znodes
+//! with parents first, `/` as end marker, and a seal; the tree's digest and a seal; the last zxid and a seal.
+//! A seal is the Adler-32 of all preceding bytes, followed by `/`. ZooKeeper before 3.9 ends after the
+//! digest, and before 3.6 after the first seal; each version can read the files of later ones.
 //!
-//! A leader gives a learner the same, from the sessions to the end mark, with a word behind it instead of the rest.
+//! A leader sends a learner the same data, from the sessions to the end marker, followed by a signature
+//! instead of the rest.
 //!
-//! A snapshot gets its name when all of it is on the disk, so one that is cut short has never been a snapshot.
+//! A snapshot gets its final name only when all of it is on disk, so a partially written file is never
+//! mistaken for a snapshot.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -27,7 +30,7 @@ use crate::tree::Frozen;
 pub(super) const MAGIC: &[u8; 4] = b"ZKSN";
 /// Version of the format.
 pub(super) const VERSION: i32 = 2;
-/// What a leader sends behind a snapshot.
+/// The signature that a leader sends after a snapshot.
 pub(super) const SIGNATURE: &str = "BenWasHere";
 
 /// Writes a snapshot into `dir` and hands back its path. `sessions`: ids and timeouts in ms.
@@ -63,7 +66,7 @@ pub(super) fn write_as(
         let _ = disk.remove(&temporary);
         return Err(StorageError::Io { action: "write the snapshot", path: temporary, source });
     }
-    disk.rename(&temporary, path).context("give the snapshot its name", path)?;
+    disk.rename(&temporary, path).context("rename the snapshot to", path)?;
     disk.sync_dir(dir).context("sync the directory", dir)
 }
 
@@ -186,7 +189,7 @@ fn count(length: usize) -> io::Result<i32> {
     i32::try_from(length).map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "more than 2^31 records"))
 }
 
-/// Sums up what is written.
+/// A writer that computes the checksum of its output.
 struct Sealed<W: io::Write> {
     out: Compressor<W>,
     sum: Adler32,

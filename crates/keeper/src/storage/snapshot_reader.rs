@@ -1,4 +1,5 @@
-//! Reading a snapshot, as a stream: a length that lies costs no more memory than the file has bytes.
+//! Reads a snapshot as a stream, so that a corrupt length field cannot allocate more memory than the file has
+//! bytes.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -49,7 +50,7 @@ impl Snapshot {
     }
 }
 
-/// No digest and zxid are longer, with their seals.
+/// Maximum size of the trailer: the digest and the zxid, with their seals.
 const MAX_TRAILER_BYTES: usize = 4096;
 /// A zxid and its seal.
 const ZXID_TRAILER_BYTES: usize = 8 + SEAL_BYTES;
@@ -92,7 +93,7 @@ pub fn read_stream(stream: impl Read, zxid: i64, extended_types: bool) -> io::Re
             let at = input.at;
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("the snapshot is wrong at offset {at}: {what}"),
+                format!("the snapshot is corrupt at offset {at}: {what}"),
             )
         }
         Broken::Io(error) => error,
@@ -152,7 +153,7 @@ fn contents(input: &mut Input<impl Read>, extended_types: bool) -> Parsed<(BTree
         sessions.insert(input.long()?, input.int()?);
     }
     let mut loader = Loader::new(extended_types);
-    for _ in 0..input.count("lists of permissions")? {
+    for _ in 0..input.count("ACLs")? {
         let number = input.long()?;
         loader.acl(number, input.acls()?);
     }
@@ -181,7 +182,7 @@ fn contents(input: &mut Input<impl Read>, extended_types: bool) -> Parsed<(BTree
         }
     }
     if undefined > 0 {
-        tracing::warn!(undefined, "the snapshot has znodes whose permissions only the log can tell");
+        tracing::warn!(undefined, "the snapshot has znodes whose ACLs are defined only in the log");
     }
     Ok((sessions, loader))
 }
@@ -191,7 +192,7 @@ fn trailer(input: &mut Input<impl Read>) -> Parsed<(Option<SnapshotDigest>, Opti
     let mut rest = Vec::new();
     (&mut input.stream).take(MAX_TRAILER_BYTES as u64 + 1).read_to_end(&mut rest)?;
     if rest.len() > MAX_TRAILER_BYTES {
-        return broken("too much is behind its end");
+        return broken("too much data follows its end");
     }
     let mut input = Input { stream: &*rest, sum: input.sum, at: input.at };
     let mut digest = None;
@@ -216,11 +217,11 @@ fn trailer(input: &mut Input<impl Read>) -> Parsed<(Option<SnapshotDigest>, Opti
     }
     match input.stream.is_empty() {
         true => Ok((digest, last_zxid)),
-        false => broken("something is behind its end"),
+        false => broken("unexpected data follows its end"),
     }
 }
 
-/// A stream that is summed up as it is read.
+/// A reader that computes the checksum of its input.
 struct Input<R> {
     stream: R,
     sum: Adler32,
@@ -260,7 +261,7 @@ impl<R: Read> Input<R> {
             length => match u64::try_from(length) {
                 // Whatever is in a tree came with a transaction.
                 Ok(length) if length <= MAX_TXN_BYTES as u64 => length,
-                _ => return broken(format!("a field has the length {length}")),
+                _ => return broken(format!("invalid field length {length}")),
             },
         };
         if (&mut self.stream).take(length).read_to_end(out)? < length as usize {
@@ -278,7 +279,7 @@ impl<R: Read> Input<R> {
     }
 
     fn acls(&mut self) -> Parsed<Acls> {
-        let count = self.count("permissions in a list")?;
+        let count = self.count("entries in an ACL")?;
         let mut acls = Vec::new();
         for _ in 0..count {
             acls.push(Acl { perms: self.int()?, id: Id { scheme: self.text()?, id: self.text()? } });
@@ -292,14 +293,14 @@ impl<R: Read> Input<R> {
         let mut end = Vec::new();
         self.buffer(&mut end)?;
         if sealed != sum || end != b"/" {
-            return broken(format!("its contents have the checksum {sum:x}, and are sealed with {sealed:x}"));
+            return broken(format!("its contents have the checksum {sum:x}, expected {sealed:x}"));
         }
         Ok(())
     }
 }
 
 fn ends_early() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "it ends before its end mark")
+    io::Error::new(io::ErrorKind::UnexpectedEof, "it ends before its end marker")
 }
 
 #[cfg(test)]
@@ -348,7 +349,7 @@ mod tests {
         }
         // A length that nothing can have, and another word at the end.
         let data = bytes.windows(2).position(|path| path == b"/a").unwrap() + 2;
-        for (at, expected) in [(data, "a field has the length"), (bytes.len() - 1, "BenWasHer?")] {
+        for (at, expected) in [(data, "invalid field length"), (bytes.len() - 1, "BenWasHer?")] {
             let mut wrong = bytes.to_vec();
             wrong[at] = b'?';
             let error = read_stream(&*wrong, zxid, true).unwrap_err();

@@ -1,4 +1,5 @@
-//! A server's files on a disk from which the power can be taken. Each transaction creates a znode that is named after it.
+//! Test fixtures: a server's files on a simulated disk that can lose power. Each transaction creates a znode
+//! that is named after it.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Forgetting transactions that were never agreed on.
+//! Truncates transactions that were never committed.
 
 use std::path::Path;
 use std::sync::Arc;

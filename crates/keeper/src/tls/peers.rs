@@ -1,7 +1,8 @@
-//! TLS between the servers of an ensemble. Each is a client of the others and their server, with the same certificate.
+//! Mutual TLS between ensemble members. Each server uses the same certificate as a client and as a server.
 //!
-//! A server is trusted by its certificate, as clients are, and the certificate must be for the host: of whoever is connected to, the one
-//! that the configuration names; of whoever connects, the one that it comes from, or any member's.
+//! A server's certificate is verified like a client's, and must also match its host. For an outgoing
+//! connection, that is the configured host. For an incoming one, it is the source host or the host of any
+//! member.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use streamkeeper_tls::{Error, HostCheck, Names, Settings};
 
 use crate::config::QuorumTls;
 
-/// The settings of these connections.
+/// The names of the TLS settings for connections between servers.
 pub(super) const SERVERS: Names = Names {
     key_store: "ssl.quorum.keyStore.location",
     trust_store: "ssl.quorum.trustStore.location",
@@ -25,10 +26,10 @@ pub(super) const SERVERS: Names = Names {
     any_host: "ssl.quorum.hostnameVerification=false",
 };
 
-/// Both sides of a connection.
+/// The client and server TLS configurations.
 type Sides = (Arc<ClientConfig>, Arc<ServerConfig>);
 
-/// See the module's page.
+/// The TLS configuration for connections between ensemble members.
 #[derive(Debug)]
 pub(crate) struct PeerTls {
     settings: QuorumTls,
@@ -58,7 +59,7 @@ impl PeerTls {
     /// This server's end of a connection to another one.
     pub(crate) fn client(&self, host: &str) -> Result<ClientConnection, rustls::Error> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
-            rustls::Error::General(format!("`{host}` is no name that a certificate can have"))
+            rustls::Error::General(format!("`{host}` is not a valid host name for a certificate"))
         })?;
         ClientConnection::new(self.sides.current().0, name)
     }
@@ -75,8 +76,8 @@ impl PeerTls {
         match self.members.iter().any(|member| hosts.include(member)) || hosts.resolve_to(from) {
             true => Ok(()),
             false => Err(format!(
-                "its certificate is for {hosts}: neither for {from} nor for the host of a member \
-                 (ssl.quorum.clientHostnameVerification=false lets it in)"
+                "its certificate is for {hosts}, which matches neither {from} nor the host of a \
+                 member (ssl.quorum.clientHostnameVerification=false disables this check)"
             )),
         }
     }

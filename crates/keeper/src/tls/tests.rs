@@ -227,7 +227,7 @@ fn versions_and_suites_are_chosen_by_javas_names() {
     world.settings.protocols = vec!["TLSv1.1".to_owned()];
     assert_eq!(world.error(), "ssl.enabledProtocols: `TLSv1.1` is not available; allowed: TLSv1.2, TLSv1.3");
     world.settings.cipher_suites = vec!["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()];
-    assert!(world.error().starts_with("ssl.ciphersuites names none that is available; allowed: TLS_AES_"));
+    assert!(world.error().starts_with("ssl.ciphersuites lists no supported cipher suite; allowed: TLS_AES_"));
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn files_that_do_not_do_are_refused_in_words() {
     let mut world = World::new();
     world.settings.key_store = Some(world.file("server.jks", b"\xfe\xed\xfe\xed\0\0\0\x02"));
     assert!(
-        world.error().ends_with("server.jks: the key store ends too early or is damaged"),
+        world.error().ends_with("server.jks: the key store is truncated or corrupt"),
         "{}",
         world.error()
     );
@@ -243,19 +243,19 @@ fn files_that_do_not_do_are_refused_in_words() {
     assert!(world.error().contains("malformed PEM"), "{}", world.error());
     let server = own("server", &["localhost"], Some(&world.authority));
     world.settings.key_store = Some(world.file("key.pem", server.certificate_pem.as_bytes()));
-    assert!(world.error().ends_with("there is no private key in it"));
+    assert!(world.error().ends_with("it contains no private key"));
     let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
     world.settings.key_store =
         Some(world.file("key.pem", (encrypted.to_owned() + &server.certificate_pem).as_bytes()));
-    assert!(world.error().ends_with("an encrypted part is damaged"), "{}", world.error());
+    assert!(world.error().ends_with("an encrypted section is corrupt"), "{}", world.error());
     let other = own("other", &[], None);
     world.settings.key_store =
         Some(world.file("key.pem", (other.key_pem + &server.certificate_pem).as_bytes()));
-    assert!(world.error().contains("do not go together"), "{}", world.error());
+    assert!(world.error().contains("does not match its first certificate"), "{}", world.error());
     world.settings.key_store =
         Some(world.file("key.pem", (server.key_pem + &server.certificate_pem).as_bytes()));
     world.settings.trust_store = Some(world.file("trust.p12", b"\x30\x82"));
-    assert!(world.error().ends_with("the file is not PKCS #12, or is damaged"), "{}", world.error());
+    assert!(world.error().ends_with("the file is not PKCS #12, or is corrupt"), "{}", world.error());
     world.settings.trust_store = None;
     assert!(world.error().starts_with("ssl.trustStore.location is not set"));
     world.settings.key_store = None;

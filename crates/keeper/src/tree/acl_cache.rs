@@ -1,6 +1,8 @@
-//! Lists of permissions, each held once: znodes name them by number, as in ZooKeeper's `ReferenceCountedACLCache`.
+//! Interns ACLs, so that each is stored once and znodes refer to it by number, as in ZooKeeper's
+//! `ReferenceCountedACLCache`.
 //!
-//! A list that no znode names any more is dropped. `OPEN_ACL_UNSAFE` has no entry: its number in snapshots is -1.
+//! An ACL is dropped when no znode refers to it. `OPEN_ACL_UNSAFE` has no entry; its number in snapshots is
+//! -1.
 
 use std::collections::HashMap;
 
@@ -15,7 +17,7 @@ struct Entry {
     znodes: u64,
 }
 
-/// The lists in use.
+/// The ACLs in use, with their reference counts.
 #[derive(Debug, Default, Clone)]
 pub(super) struct AclCache {
     entries: HashMap<u32, Entry>,

@@ -1,4 +1,5 @@
-//! Applying transactions, each idempotent: what is there already is left as the transaction would have left it.
+//! Applies transactions to the tree idempotently: a change that is already present is left as the transaction
+//! would have left it.
 
 use super::Tree;
 use super::quota;
@@ -7,7 +8,7 @@ use crate::owner::{self, Owner};
 use crate::proto::{Code, EventType, Stat, StatPersisted, op};
 use crate::txn::{CreateKind, CreateTxn, Txn, TxnHeader};
 
-/// What a transaction did to a znode, for those who watch it.
+/// A transaction's change to a znode, which triggers watches.
 #[derive(Debug, Clone, Copy)]
 pub struct Change<'a> {
     /// What happened.
@@ -20,7 +21,7 @@ pub struct Change<'a> {
     pub data_bytes: usize,
 }
 
-/// What came of a transaction.
+/// The result of applying a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     /// The transaction's type, which decides the form of the answer.

@@ -1,4 +1,5 @@
-//! A tree as of one moment, which another thread writes to a snapshot while the tree goes on, and a tree made from a snapshot.
+//! Point-in-time copies of the tree, which another thread writes to a snapshot while the tree keeps changing,
+//! and the loading of a tree from a snapshot.
 
 use std::collections::HashMap;
 
@@ -64,14 +65,14 @@ impl Frozen {
     }
 }
 
-/// Why a snapshot's contents are no tree.
+/// Why a snapshot's contents do not form a valid tree.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
     /// A znode comes before its parent, or without.
     #[error("znode {0:?} has no parent")]
     NoParent(String),
     /// A znode comes twice.
-    #[error("znode {0:?} is there twice")]
+    #[error("duplicate znode {0:?}")]
     Twice(String),
     /// A znode's number of its list of permissions is not defined.
     #[error("znode {0:?} has an undefined access control list {1}")]

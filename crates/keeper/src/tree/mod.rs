@@ -1,7 +1,8 @@
-//! The znode tree: what all transactions up to one came to.
+//! The znode tree: the state that results from all transactions up to a zxid.
 //!
-//! [`Tree::apply`] is the only way to change it, and is idempotent, so that a log may be replayed over a fuzzy snapshot of Apache
-//! ZooKeeper. [`Tree::freeze`] hands out the whole tree as of now for the price of a pointer per 34 znodes.
+//! [`Tree::apply`] is the only way to change it, and is idempotent, so that a log can be replayed over a
+//! fuzzy snapshot of Apache ZooKeeper. [`Tree::freeze`] returns a point-in-time copy of the whole tree at the
+//! cost of one pointer per 34 znodes.
 
 mod acl_cache;
 mod apply;
@@ -31,7 +32,7 @@ pub struct NodeRef<'a> {
     id: NodeId,
 }
 
-/// The tree of znodes. See the module's page.
+/// The tree of znodes, with its ACLs, ephemerals, containers, TTL nodes and quotas.
 #[derive(Debug)]
 pub struct Tree {
     nodes: Nodes,

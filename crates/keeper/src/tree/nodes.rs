@@ -1,7 +1,7 @@
-//! The znodes themselves: a slab of pages, an index by path, and children as lists that run through the znodes.
+//! Znode storage: a paged slab, an index by path, and intrusive linked lists of children.
 //!
-//! Pages are shared with frozen trees and copied when first written to after a freeze. A znode costs its path, its data and about 130
-//! bytes; a parent of a million children has no table of its own.
+//! Pages are shared with frozen trees, and are copied on the first write after a freeze. A znode costs its
+//! path, its data and about 130 bytes; a parent of a million children needs no table of its own.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -11,11 +11,12 @@ use hashbrown::HashTable;
 
 use crate::proto::StatPersisted;
 
-/// Znodes a page. A first write after a freeze copies this many. With its counts a page just fits a size class of the allocator.
+/// Number of znodes per page, which the first write after a freeze copies. With its reference counts, a page
+/// just fits a size class of the allocator.
 const PAGE_NODES: usize = 34;
 const _: () = assert!(size_of::<Page>() + 2 * size_of::<usize>() <= 4096);
 
-/// A place in the slab.
+/// The index of a slot in the slab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct NodeId(u32);
 
@@ -28,7 +29,7 @@ impl NodeId {
     }
 }
 
-/// A znode. The lists of siblings are doubly linked; `next` also links free places.
+/// A znode. The sibling lists are doubly linked; `next` also links free slots.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) path: Box<str>,
@@ -60,7 +61,7 @@ impl Default for Node {
     }
 }
 
-/// Consecutive places of the slab.
+/// Consecutive slots of the slab.
 pub(super) type Page = [Node; PAGE_NODES];
 
 /// The slab. Cloning it shares all pages.

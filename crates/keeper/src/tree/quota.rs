@@ -1,7 +1,8 @@
-//! Quotas: znodes below `/zookeeper/quota` hold a subtree's limits and what it has.
+//! Quotas: znodes below `/zookeeper/quota` hold a subtree's limits and usage.
 //!
-//! `/zookeeper/quota/<path>/zookeeper_limits` sets limits, `…/zookeeper_stats` counts. Counting changes the statistics' data without a
-//! transaction, and thus neither its stat nor the tree's digest, as in ZooKeeper.
+//! `/zookeeper/quota/<path>/zookeeper_limits` holds the limits, and `…/zookeeper_stats` the usage. As in
+//! ZooKeeper, usage is updated without a transaction, and so changes neither the znode's stat nor the tree's
+//! digest.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +15,8 @@ pub(super) const LIMIT_NODE: &str = "zookeeper_limits";
 /// Name of the znode with the counts.
 const STAT_NODE: &str = "zookeeper_stats";
 const QUOTA_ROOT: &str = "/zookeeper/quota";
-/// Nobody's limits or counts are longer. They are read at each write below, so that a longer text would make these slow.
+/// Maximum length of the text of limits or usage. It is parsed on every write in the subtree, so a longer
+/// text would slow writes down.
 const MAX_TRACK_BYTES: usize = 1024;
 
 /// The subtree that a znode below `/zookeeper/quota` is about.

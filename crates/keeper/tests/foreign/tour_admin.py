@@ -313,7 +313,7 @@ def snapshot_and_restore(server):
     status, headers, answer = http("/restore", "POST", b"rubbish", secret)
     answer = json.loads(answer)
     # Apache does not tell why; ours does.
-    why = answer["error"] if server.keeper and "damaged" in answer["error"] else None
+    why = answer["error"] if server.keeper and "corrupt" in answer["error"] else None
     check("restore of rubbish", (status, answer), (500, {"command": "restore", "error": why}))
 
 

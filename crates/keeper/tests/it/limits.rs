@@ -349,7 +349,7 @@ fn restores_and_http_connections_have_a_limit() {
     let mut told = [0; 4096];
     let length = stream.read(&mut told).unwrap();
     let answer = String::from_utf8_lossy(&told[..length]);
-    assert!(answer.contains("the snapshot is too long"), "{answer}");
+    assert!(answer.contains("the snapshot is too large"), "{answer}");
     drop(stream);
     // As many silent clients as there may be: the one that has been silent for longest gives way to one that asks.
     let mut silent: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(address).unwrap()).collect();

@@ -505,7 +505,7 @@ fn a_damaged_snapshot_is_replaced_by_an_older_one_only_if_the_logs_are_all_there
         disk.remove(&at(missing)).unwrap();
         let refused = Store::open(&disk).err().unwrap().to_string();
         assert!(
-            refused.contains("snapshot.1e is damaged") && refused.contains("snapshot.a does not"),
+            refused.contains("snapshot.1e is corrupt") && refused.contains("snapshot.a cannot replace"),
             "{refused}"
         );
     }

@@ -1,6 +1,6 @@
-//! A certificate of version 1 as version 3 would put it, for readers that know no other.
+//! Re-encodes an X.509 version 1 certificate as version 3, for parsers that support only version 3.
 //!
-//! Invariant: its signature is checked over the bytes that were signed, and over nothing else.
+//! Invariant: the signature is verified over exactly the bytes that were originally signed.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm,
@@ -17,7 +17,7 @@ const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 
-/// A certificate of version 1, put as one of version 3.
+/// A version 1 certificate, re-encoded as version 3.
 #[derive(Debug)]
 pub(crate) struct Restated<'a> {
     /// The whole certificate.
@@ -80,7 +80,8 @@ fn alternative_name(host: &str) -> Vec<u8> {
     wrap(EXTENSIONS, &[&wrap(tag::SEQUENCE, &[&extension])])
 }
 
-/// An algorithm that checks what a restated certificate's issuer has signed where it is shown what the certificate says now.
+/// A signature algorithm that, given the re-encoded certificate, verifies the signature over the original
+/// bytes.
 #[derive(Debug)]
 pub(crate) struct OverSigned<'a> {
     pub(crate) algorithm: &'static dyn SignatureVerificationAlgorithm,

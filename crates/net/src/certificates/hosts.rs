@@ -1,4 +1,5 @@
-//! The hosts that a certificate is for: its alternative names, or its common name if it has none.
+//! Extracts the hosts that a certificate is valid for: its subject alternative names, or its common name if
+//! it has none.
 
 use std::net::{IpAddr, ToSocketAddrs};
 

@@ -1,5 +1,5 @@
-//! Whom TLS trusts. Everybody who speaks it here says in a [`Trust`] whose certificates count for him, and the two sides of a handshake judge
-//! by it: with rustls's own verifiers, and version 1 beside them.
+//! TLS certificate verifiers. Each user of TLS specifies the certificates that it accepts in a [`Trust`].
+//! Both sides of a handshake verify against it, using rustls's own verifiers plus support for X.509 version 1.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use webpki::{
 use super::first_version::{OverSigned, Restated, readable, restate};
 use super::hosts::Hosts;
 
-/// Whether a server's certificate must be for the host that it was asked for at.
+/// Whether a server's certificate must match the host name that was connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum HostCheck {
     /// It must.
@@ -37,7 +37,7 @@ pub enum HostCheck {
     Never,
 }
 
-/// Whom to trust.
+/// The trust configuration: CAs, pinned certificates, revocation lists and host name verification.
 #[derive(Debug, Clone)]
 pub struct Trust {
     /// Who may vouch for others.
@@ -120,7 +120,7 @@ pub fn any_server(provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> 
     Arc::new(AnyServer(provider))
 }
 
-/// What both sides judge by.
+/// The verification logic that client and server certificate verifiers share.
 #[derive(Debug)]
 struct Judge {
     trust: Trust,
@@ -187,7 +187,7 @@ impl Judge {
         if hosts.include(&host) {
             return Ok(());
         }
-        let help = if any_host.is_empty() { String::new() } else { format!(" ({any_host} takes it)") };
+        let help = if any_host.is_empty() { String::new() } else { format!(" ({any_host} accepts it)") };
         Err(Error::General(format!("the certificate is for {hosts}, not for {host}{help}")))
     }
 }

@@ -1,4 +1,4 @@
-//! Lists of servers: `host:port,host:port/chroot`.
+//! Parses ZooKeeper connect strings: `host:port,host:port/chroot`.
 
 use std::str::FromStr;
 
@@ -7,7 +7,7 @@ use super::Error;
 /// ZooKeeper's client port.
 pub const DEFAULT_PORT: u16 = 2181;
 
-/// Servers of one ensemble, and the znode that counts as the root.
+/// A parsed connect string: the servers of an ensemble, and the chroot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Servers {
     hosts: Vec<String>,

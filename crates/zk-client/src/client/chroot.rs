@@ -1,4 +1,4 @@
-//! A znode that counts as the root: put in front of the paths of requests, taken off the paths of answers.
+//! Applies a chroot: prefixes the paths of requests, and strips the prefix from the paths of responses.
 
 use std::borrow::Cow;
 

@@ -1,15 +1,15 @@
-//! What can go wrong between a client and a server.
+//! Errors of the ZooKeeper client.
 
 use std::time::Duration;
 
 use crate::jute::JuteError;
 use crate::proto::{Code, op};
 
-/// Why something could not be asked, or was not answered as wanted.
+/// Why a request could not be sent, or did not get the expected response.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A list of servers is not one.
-    #[error("`{0}` is not a list of servers: write host:port[,host:port…][/chroot]")]
+    #[error("`{0}` is not a valid server list: expected host:port[,host:port…][/chroot]")]
     Address(String),
     /// No server could be reached.
     #[error("cannot connect to {server}: {source}")]
@@ -20,7 +20,7 @@ pub enum Error {
         source: std::io::Error,
     },
     /// The server does not take the SASL login.
-    #[error("the server does not take the SASL login `{user}`: {problem}")]
+    #[error("SASL authentication failed for `{user}`: {problem}")]
     Login {
         /// Whom the connection was to prove to be.
         user: String,
@@ -34,16 +34,16 @@ pub enum Error {
     #[error("the server closed the connection")]
     Closed,
     /// No answer came in time.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     TimedOut(Duration),
     /// Sending or receiving failed.
     #[error("the connection failed: {0}")]
     Io(#[from] std::io::Error),
     /// An answer is not what the protocol says.
-    #[error("cannot read the server's answer: {0}")]
+    #[error("cannot decode the server's response: {0}")]
     Malformed(#[from] JuteError),
     /// An answer to another request than the next.
-    #[error("the server answered request {got} where {wanted} was due")]
+    #[error("the server responded to request {got}, expected {wanted}")]
     OutOfOrder {
         /// The answer's number.
         got: i32,
@@ -61,7 +61,7 @@ pub enum Error {
         err: i32,
     },
     /// The answer has no such content.
-    #[error("the answer to {} has no {wanted}", op::name(*.op))]
+    #[error("the response to {} has no {wanted}", op::name(*.op))]
     Unexpected {
         /// The request's type, one of [`op`].
         op: i32,
@@ -93,7 +93,7 @@ impl Error {
     }
 }
 
-/// The oldest request without an answer.
+/// The oldest request that has no response yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unanswered(pub Option<i32>);
 
@@ -110,5 +110,5 @@ fn describe(err: i32) -> String {
     Code::from_int(err).map_or_else(|| format!("error {err}"), |code| code.to_string())
 }
 
-/// Result of asking.
+/// The result of a client operation.
 pub type Result<T> = std::result::Result<T, Error>;

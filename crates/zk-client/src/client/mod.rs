@@ -1,8 +1,11 @@
-//! A small blocking client that speaks the protocol as it is on the wire: for the shell, the load generator and tests.
+//! A small blocking ZooKeeper client that exposes the wire protocol, for the shell, the load generator and
+//! tests.
 //!
-//! [`Client`] asks and is answered, in order: [`Client::request`] for one request, [`Client::send`] and [`Client::receive`] for many
-//! under way. What the server says is handed on as it is: a refusal is a [`Reply`] with its code, or [`Error::Refused`] from the typed
-//! helpers (module `operations`). [`Wire`] below it sends and reads any bytes. Nothing reconnects by itself: [`Client::reconnect`] does.
+//! [`Client`] receives responses in request order. [`Client::request`] makes one request, and
+//! [`Client::send`] and [`Client::receive`] pipeline many. Server errors are passed through unchanged: as a
+//! [`Reply`] with its error code, or as [`Error::Refused`] from the typed helpers (module `operations`). The
+//! underlying [`Wire`] sends and reads arbitrary bytes. The client does not reconnect automatically; call
+//! [`Client::reconnect`].
 
 mod address;
 mod chroot;
@@ -30,7 +33,7 @@ use crate::proto::{ConnectRequest, ConnectResponse, ReplyHeader, Request, op, xi
 use chroot::Chroot;
 use keep_alive::KeepAlive;
 
-/// A session: what re-attaches to it.
+/// The id and password with which a session is resumed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session {
     /// Its number.
@@ -75,7 +78,7 @@ impl Default for Options {
     }
 }
 
-/// A request that has no answer yet.
+/// A request that has no response yet.
 #[derive(Debug, Clone, Copy)]
 struct Pending {
     xid: i32,
@@ -341,7 +344,7 @@ impl Client {
     }
 }
 
-/// What the server granted.
+/// The session parameters that the server granted.
 struct Granted {
     session: Session,
     timeout: Duration,
@@ -359,7 +362,8 @@ fn open(servers: &Servers, options: &Options) -> Result<(Wire, Granted)> {
                 Ok(granted) => return Ok((wire, granted)),
                 Err(error @ (Error::SessionExpired | Error::Login { .. })) => return Err(error),
                 Err(error) if options.security.tls.is_none() && may_want_tls(&error) => {
-                    let why = "it does not answer; if the port has TLS, set zookeeper.client.secure=true";
+                    let why =
+                        "the server does not respond; if the port uses TLS, set zookeeper.client.secure=true";
                     let source = std::io::Error::new(std::io::ErrorKind::ConnectionAborted, why);
                     failure = Some(Error::Connect { server: server.clone(), source });
                 }

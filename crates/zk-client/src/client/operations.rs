@@ -1,4 +1,4 @@
-//! The operations, each with its answer as a value: a refusal of the server is [`Error::Refused`].
+//! Typed client operations. A server error is returned as [`Error::Refused`].
 
 use std::borrow::Cow;
 

@@ -1,10 +1,10 @@
-//! What a server answers, by the type of the request.
+//! Decodes server responses according to the request type.
 
 use crate::acl::{Acl, read_acls};
 use crate::jute::{Reader, Result};
 use crate::proto::{EventType, MultiHeader, Stat, op};
 
-/// The answer to one request.
+/// The server's response to one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     /// The request's number.
@@ -21,7 +21,7 @@ pub struct Reply {
     pub body: Vec<u8>,
 }
 
-/// An answer's body.
+/// The decoded body of a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// Nothing.
@@ -56,7 +56,7 @@ pub enum Answer {
     Unknown(Vec<u8>),
 }
 
-/// The answer to a part of a multi.
+/// The result of one operation of a multi.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
     /// The part's type, or [`op::ERROR`].
@@ -67,7 +67,7 @@ pub struct Part {
     pub answer: Answer,
 }
 
-/// Whom the server takes a connection for.
+/// An identity that the server has authenticated for a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// How it authenticated.

@@ -1,4 +1,4 @@
-//! How connections to servers are secured, and whom they prove to be: TLS, and a login by SASL DIGEST-MD5.
+//! Client-side connection security: TLS, and SASL DIGEST-MD5 authentication.
 
 use std::io::{self, ErrorKind};
 use std::net::TcpStream;
@@ -17,10 +17,12 @@ use crate::jute::{Reader, Write};
 use crate::proto::{Code, ReplyHeader, Request, op};
 use crate::sasl::SaslClient;
 
-/// What a port without TLS makes of the first bytes of it: the connection is closed, or the answer is none.
-const PLAIN: &str = "there is no TLS at this port: name the one that has it (secureClientPort), or set zookeeper.client.secure=false";
+/// The error for a TLS handshake with a plaintext port, which closes the connection or sends an invalid
+/// response.
+const PLAIN: &str = "this port does not use TLS: connect to the TLS port (secureClientPort), or set \
+ zookeeper.client.secure=false";
 
-/// Those of clients, which are written with their whole names.
+/// The names of a client's TLS settings, which are written with their full prefix.
 const OF_CLIENTS: Names = Names {
     key_store: "zookeeper.ssl.keyStore.location",
     trust_store: "zookeeper.ssl.trustStore.location",
@@ -31,7 +33,7 @@ const OF_CLIENTS: Names = Names {
     any_host: "zookeeper.ssl.hostnameVerification=false",
 };
 
-/// How to get to servers.
+/// The TLS and SASL settings for connections to servers.
 #[derive(Debug, Clone, Default)]
 pub struct Security {
     /// `None`: connections are not encrypted.
@@ -57,7 +59,7 @@ impl Security {
     }
 }
 
-/// User and password of SASL DIGEST-MD5.
+/// The credentials for SASL DIGEST-MD5.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
     /// The user.
@@ -66,7 +68,7 @@ pub struct Login {
     pub password: Secret,
 }
 
-/// The client's side of TLS, for new connections: files are read again when they change.
+/// The client's TLS configuration for new connections. Its files are reloaded when they change.
 #[derive(Debug, Clone)]
 pub struct Tls(Arc<Renewed<Arc<ClientConfig>>>);
 
@@ -121,7 +123,7 @@ pub fn without_tls(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => io::Error::new(error.kind(), PLAIN),
         ErrorKind::WouldBlock | ErrorKind::TimedOut => {
-            io::Error::new(ErrorKind::TimedOut, "it did not answer TLS in time")
+            io::Error::new(ErrorKind::TimedOut, "the TLS handshake timed out")
         }
         _ => error,
     }
@@ -132,12 +134,11 @@ pub fn explained(error: io::Error) -> io::Error {
     let text = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(_)) => PLAIN.to_owned(),
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "nobody whom zookeeper.ssl.trustStore.location names has signed the server's certificate"
-                .to_owned()
+            "the server's certificate is not signed by a CA in zookeeper.ssl.trustStore.location".to_owned()
         }
         Some(rustls::Error::AlertReceived(alert)) => format!(
-            "the server has refused TLS ({alert:?}): most often it wants a certificate of another authority than this client has shown \
-             (zookeeper.ssl.keyStore.location)"
+            "the server rejected the TLS handshake ({alert:?}); usually it requires a client \
+             certificate from a different CA (zookeeper.ssl.keyStore.location)"
         ),
         Some(rustls::Error::General(text)) => text.clone(),
         Some(other) => other.to_string(),
@@ -146,7 +147,8 @@ pub fn explained(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), text)
 }
 
-/// One login: what to send, by what has come. Nothing else may be on its way.
+/// One SASL authentication exchange, which computes the next request from each response. No other request may
+/// be in flight.
 pub struct Exchange<'a> {
     login: &'a Login,
     client: SaslClient,
@@ -178,7 +180,7 @@ impl<'a> Exchange<'a> {
         }
         let token = reader.buffer()?.unwrap_or_default();
         if token.is_empty() {
-            return Err(refused("it has no users of SASL DIGEST-MD5".to_owned()));
+            return Err(refused("the server has no SASL DIGEST-MD5 users".to_owned()));
         }
         self.answers += 1;
         let told = |error: crate::sasl::SaslError| refused(error.to_string());
@@ -188,7 +190,7 @@ impl<'a> Exchange<'a> {
         let mut random = [0; 16];
         SystemRandom::new()
             .fill(&mut random)
-            .map_err(|_| io::Error::other("the system gives no random numbers"))?;
+            .map_err(|_| io::Error::other("the system random number generator failed"))?;
         let nonce: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
         let response = self.client.respond(token, &nonce).map_err(told)?;
         Ok(Some(frame(2, &response)))
@@ -217,7 +219,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap().to_string();
         let fail = |patience| Wire::connect_by(&server, patience, Some(&tls)).unwrap_err().to_string();
-        assert_eq!(fail(Duration::from_millis(50)), "it did not answer TLS in time");
+        assert_eq!(fail(Duration::from_millis(50)), "the TLS handshake timed out");
         let closing = std::thread::spawn(move || {
             // The first one has been there since.
             for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! The client against a server that plays a script.
+//! Tests the client against a scripted server.
 
 use std::io::{Read, Write as _};
 use std::net::TcpListener;

@@ -1,4 +1,5 @@
-//! Frames over a socket, with TLS or without: four bytes of length, then the frame.
+//! Sends and receives frames over a plaintext or TLS socket. A frame is a four-byte length followed by its
+//! payload.
 
 use std::io::{self, ErrorKind, Read, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
@@ -26,7 +27,7 @@ pub struct Wire {
     incoming: Vec<u8>,
 }
 
-/// The TLS on a connection. Whoever sends or receives holds it; nobody does while he waits for what comes.
+/// The TLS state of a connection. It is locked while sending or receiving, but not while waiting for data.
 type Session = Arc<Mutex<ClientConnection>>;
 
 /// The sending half.
@@ -87,7 +88,9 @@ impl Wire {
                 Err(error) => failure = Some(error),
             }
         }
-        Err(failure.unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address")))
+        Err(failure.unwrap_or_else(|| {
+            io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address")
+        }))
     }
 
     fn over(stream: TcpStream, tls: Option<Session>) -> io::Result<Wire> {

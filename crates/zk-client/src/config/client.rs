@@ -1,5 +1,5 @@
-//! The settings of ZooKeeper's clients, by the names that Apache's has for them: `zookeeper.client.secure`, `zookeeper.ssl.…`, and the JAAS
-//! file with the client's login.
+//! ZooKeeper client settings, under Apache ZooKeeper's names: `zookeeper.client.secure`, `zookeeper.ssl.…`,
+//! and the JAAS file with the client's credentials.
 
 use std::path::Path;
 
@@ -9,10 +9,10 @@ use super::security::{Login, tls};
 use super::settings::{Origin, Setting, Settings};
 use super::{Result, Secret, read_file};
 
-/// The JAAS file's section for clients, unless another one is named.
+/// The default JAAS section for clients.
 const SECTION: &str = "Client";
 
-/// How a client gets to servers.
+/// A client's TLS settings and SASL credentials.
 #[derive(Debug, Clone, Default)]
 pub struct ClientSettings {
     /// Keys, certificates and choices. They count for AdminServers with HTTPS as well.
@@ -40,7 +40,7 @@ impl ClientSettings {
         };
         before.into_iter().for_each(|pair| add(&mut settings, pair));
         if let Some(file) = file {
-            settings.add_file(file, &read_file("the configuration of the client", file)?)?;
+            settings.add_file(file, &read_file("the client configuration", file)?)?;
         }
         after.into_iter().for_each(|pair| add(&mut settings, pair));
         of(&mut settings)
@@ -51,7 +51,7 @@ fn of(s: &mut Settings) -> Result<ClientSettings> {
     if let Some(setting) = s.take("ssl.context.supplier.class").filter(|setting| !setting.value.is_empty()) {
         return Err(setting.wrong(
             "a Java class, which cannot be loaded here",
-            "key stores by zookeeper.ssl.keyStore.location",
+            "key stores configured with zookeeper.ssl.keyStore.location",
         ));
     }
     let host =

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use super::Origin;
 
-/// Why there is no configuration.
+/// Why the configuration cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A file cannot be read.
@@ -52,7 +52,7 @@ pub enum ConfigError {
     },
 }
 
-/// A value that makes no sense.
+/// An invalid configuration value.
 #[derive(Debug, thiserror::Error)]
 #[error("{origin}: {key}={value}: {problem}; allowed: {allowed}")]
 pub struct WrongValue {
@@ -71,7 +71,7 @@ pub struct WrongValue {
 /// The outcome of reading a configuration.
 pub type Result<T> = std::result::Result<T, ConfigError>;
 
-/// Something that the user should know, though the server starts.
+/// A configuration problem that does not prevent the server from starting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
     /// Where the setting stands.

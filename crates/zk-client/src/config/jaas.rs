@@ -1,4 +1,4 @@
-//! JAAS login configurations: where Apache ZooKeeper keeps the users of SASL DIGEST-MD5.
+//! Parses JAAS login configurations, in which Apache ZooKeeper stores the SASL DIGEST-MD5 users.
 //!
 //! ```text
 //! Server {
@@ -20,7 +20,7 @@ pub struct Module {
     pub options: BTreeMap<String, String>,
 }
 
-/// What could not be understood, and on which line.
+/// A JAAS syntax error and its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// The line, from 1.
@@ -78,7 +78,7 @@ impl Token {
         match self.kind {
             Kind::Word(word) => Ok(word),
             Kind::Mark(mark) => {
-                Err(Problem { line: self.line, text: format!("`{mark}` instead of {wanted}") })
+                Err(Problem { line: self.line, text: format!("expected {wanted}, found `{mark}`") })
             }
         }
     }
@@ -97,7 +97,10 @@ impl Tokens<'_> {
     }
 
     fn word(&mut self, wanted: &str) -> Result<String, Problem> {
-        let end = || Problem { line: self.last_line, text: format!("it ends where {wanted} should come") };
+        let end = || Problem {
+            line: self.last_line,
+            text: format!("expected {wanted}, found the end of the input"),
+        };
         let end = end();
         self.next().ok_or(end)?.word(wanted)
     }
@@ -150,7 +153,7 @@ fn tokens(text: &str) -> Result<Vec<Token>, Problem> {
                         Some('\n') => line += 1,
                         Some(_) => {}
                         None => {
-                            return Err(Problem { line: start, text: "a comment does not end".to_owned() });
+                            return Err(Problem { line: start, text: "unterminated comment".to_owned() });
                         }
                     }
                 }
@@ -165,7 +168,10 @@ fn tokens(text: &str) -> Result<Vec<Token>, Problem> {
                         Some('\\') => word.extend(chars.next()),
                         Some(char) if char != '\n' => word.push(char),
                         _ => {
-                            return Err(Problem { line: start, text: "a quotation does not end".to_owned() });
+                            return Err(Problem {
+                                line: start,
+                                text: "unterminated quoted string".to_owned(),
+                            });
                         }
                     }
                 }
@@ -208,12 +214,12 @@ mod tests {
     #[test]
     fn what_is_wrong_is_told_with_its_line() {
         for (text, line, problem) in [
-            ("Server {\n a required", 2, "it ends where an option or `;` should come"),
+            ("Server {\n a required", 2, "expected an option or `;`, found the end of the input"),
             ("Server {\n a required x;\n}", 2, "`=` is missing"),
             ("Server {\n a required;\n}\n", 3, "`;` is missing"),
-            ("\n/* x", 2, "a comment does not end"),
-            ("Server { a required x=\"y\n", 1, "a quotation does not end"),
-            ("{", 1, "`{` instead of the name of a section"),
+            ("\n/* x", 2, "unterminated comment"),
+            ("Server { a required x=\"y\n", 1, "unterminated quoted string"),
+            ("{", 1, "expected the name of a section, found `{`"),
         ] {
             assert_eq!(parse(text), Err(Problem { line, text: problem.to_owned() }), "{text:?}");
         }

@@ -49,7 +49,7 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Entry>, BadEscape> {
     Ok(entries)
 }
 
-/// What stands in the place of a secret.
+/// The replacement for a redacted secret.
 pub const HIDDEN: &str = "***";
 
 /// The text of a file as it is, but for the values of keys that are secret.

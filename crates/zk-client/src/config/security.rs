@@ -84,7 +84,8 @@ impl Login {
         match digest.is_empty() {
             true => Err(self.wrong(
                 section,
-                "has no org.apache.zookeeper.server.auth.DigestLoginModule: SASL speaks DIGEST-MD5 only",
+                "has no org.apache.zookeeper.server.auth.DigestLoginModule: DIGEST-MD5 is the only \
+                 supported SASL mechanism",
             )),
             false => Ok(Digest(digest)),
         }
@@ -97,7 +98,7 @@ pub fn tls(s: &mut Settings, prefix: &str) -> Result<TlsSettings> {
         if let Some(setting) = s.take(&format!("{prefix}{key}"))
             && setting.flag()?
         {
-            return Err(setting.wrong("this server cannot check that of others' certificates", "false"));
+            return Err(setting.wrong("this server cannot perform this check on peer certificates", "false"));
         }
     }
     let lists = s.path(&format!("{prefix}crl.location"));
@@ -107,7 +108,8 @@ pub fn tls(s: &mut Settings, prefix: &str) -> Result<TlsSettings> {
             (false, _) => None,
             (true, None) => {
                 let need = format!(
-                    "this server fetches no lists of revoked certificates: name a file with {prefix}crl.location"
+                    "this server does not download certificate revocation lists: set \
+                     {prefix}crl.location to a file"
                 );
                 return Err(setting.wrong(&need, "false"));
             }
@@ -131,7 +133,7 @@ fn client_auth(s: &mut Settings, prefix: &str) -> Result<ClientAuth> {
         "" | "need" => Ok(ClientAuth::Need),
         "want" => Ok(ClientAuth::Want),
         "none" => Ok(ClientAuth::None),
-        _ => Err(setting.wrong("no such choice", "need, want, none")),
+        _ => Err(setting.wrong("invalid value", "need, want, none")),
     }
 }
 
@@ -143,7 +145,7 @@ fn store(s: &mut Settings, prefix: &str) -> Result<Option<Store>> {
             "PEM" => Some(StoreKind::Pem),
             "JKS" => Some(StoreKind::Jks),
             "PKCS12" => Some(StoreKind::Pkcs12),
-            _ => return Err(setting.wrong("no such format here", "PEM, JKS, PKCS12")),
+            _ => return Err(setting.wrong("unsupported format", "PEM, JKS, PKCS12")),
         },
     };
     let password = s.text(&format!("{prefix}.password")).map(Secret);

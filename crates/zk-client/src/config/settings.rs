@@ -1,4 +1,5 @@
-//! Values by key, with where each stands: what is read from files and options before it is given types.
+//! Raw configuration values by key, with their source locations, as read from files and options before they
+//! are converted to types.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,10 +10,10 @@ use std::path::{Path, PathBuf};
 use super::properties;
 use super::{ConfigError, Result, Warning, WrongValue};
 
-/// What an `int` of Java's has at least.
+/// The minimum value of a Java `int`.
 const MIN_32: i64 = i32::MIN as i64;
 
-/// Where a setting stands.
+/// Where a setting was specified: a file and line, or an option.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     /// A line of a file.
@@ -60,10 +61,10 @@ impl Setting {
         };
         let least = |bound| matches!(bound, MIN_32 | i64::MIN);
         let range = || match (*allowed.start(), *allowed.end()) {
-            (start, i64::MAX) if least(start) => "a whole number; 0 or less: no limit".to_owned(),
-            (start, end) if least(start) => format!("a whole number of at most {end}"),
-            (start, i64::MAX) => format!("a whole number of at least {start}"),
-            (start, end) => format!("a whole number from {start} to {end}"),
+            (start, i64::MAX) if least(start) => "an integer; 0 or less: no limit".to_owned(),
+            (start, end) if least(start) => format!("an integer of at most {end}"),
+            (start, i64::MAX) => format!("an integer of at least {start}"),
+            (start, end) => format!("an integer from {start} to {end}"),
         };
         match value.map(|value| sign * value) {
             Ok(value) if allowed.contains(&value) => Ok(value),
@@ -71,7 +72,7 @@ impl Setting {
             Err(error) if matches!(error.kind(), IntErrorKind::PosOverflow) => {
                 Err(self.wrong("out of range", range()))
             }
-            Err(_) => Err(self.wrong("not a whole number", range())),
+            Err(_) => Err(self.wrong("not an integer", range())),
         }
     }
 
@@ -84,7 +85,7 @@ impl Setting {
     }
 }
 
-/// Settings that have not been looked at yet.
+/// The settings that have not been consumed yet.
 #[derive(Debug, Default)]
 pub struct Settings {
     left: BTreeMap<String, Setting>,
@@ -111,7 +112,10 @@ impl Settings {
             && earlier.origin != Origin::Option
             && setting.origin != Origin::Option
         {
-            self.warn(&setting, format!("set before already ({}): the last one counts", earlier.origin));
+            self.warn(
+                &setting,
+                format!("duplicate key (previous value: {}); the last value is used", earlier.origin),
+            );
             self.repeated.push((setting, earlier.origin));
         }
     }

@@ -1,4 +1,4 @@
-//! Errors that a client is answered.
+//! The error codes that the server returns to clients.
 
 /// Error codes, as in `KeeperException.Code`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]

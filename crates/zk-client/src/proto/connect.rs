@@ -1,4 +1,4 @@
-//! The first packet of a connection, and its answer.
+//! The connect request, which is the first packet of a connection, and its response.
 
 use crate::jute::{Reader, Result, Write};
 
@@ -45,7 +45,7 @@ impl<'a> ConnectRequest<'a> {
     }
 }
 
-/// The answer to the first packet.
+/// The response to a connect request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectResponse<'a> {
     /// 0.

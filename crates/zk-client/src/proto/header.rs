@@ -1,8 +1,8 @@
-//! What precedes requests and answers.
+//! The headers of requests and responses.
 
 use crate::jute::{Reader, Result, Write};
 
-/// What precedes each request after the first packet.
+/// The header of each request after the connect request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestHeader {
     /// The client's number of the request.
@@ -22,7 +22,7 @@ impl RequestHeader {
     }
 }
 
-/// What precedes each answer.
+/// The header of each response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyHeader {
     /// The request's number.
@@ -49,7 +49,7 @@ impl ReplyHeader {
     }
 }
 
-/// What precedes each part of a multi and of its answer.
+/// The header of each operation in a multi request or response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MultiHeader {
     /// One of [`op`](super::op).

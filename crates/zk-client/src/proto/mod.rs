@@ -1,5 +1,5 @@
-//! The client protocol's records (`zookeeper.jute`, modules `data` and `proto`, ZooKeeper 3.9): what a client asks, and what it is
-//! answered.
+//! The request and response records of the client protocol (`zookeeper.jute`, modules `data` and `proto`,
+//! ZooKeeper 3.9).
 
 mod code;
 mod connect;

@@ -1,4 +1,4 @@
-//! Numbers that requests are told apart by.
+//! The opcodes of requests, and the reserved xids.
 
 /// Request types, as in `ZooDefs.OpCode`.
 #[allow(missing_docs)]

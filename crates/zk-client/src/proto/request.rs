@@ -1,4 +1,4 @@
-//! What a client asks, as borrowed from its frame.
+//! Client requests, decoded by borrowing from their frames.
 
 use std::borrow::Cow;
 
@@ -50,7 +50,7 @@ pub struct CreateRequest<'a> {
     pub ttl_ms: i64,
 }
 
-/// A request for other members of the ensemble: all of them anew, or some who join and some who leave.
+/// A `reconfig` request: either a complete new membership, or lists of joining and leaving servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reconfiguration<'a> {
     /// `server.N=…` of those who join, with commas.

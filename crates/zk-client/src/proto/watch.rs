@@ -1,4 +1,4 @@
-//! What watches are of, and what they tell.
+//! Watcher types and watch event types.
 
 /// What happened to a watched znode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

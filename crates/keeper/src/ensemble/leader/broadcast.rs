@@ -1,4 +1,5 @@
-//! Broadcast: what a leader proposes, and when it is committed.
+//! The broadcast phase of Zab: the leader proposes transactions, and commits them once a quorum has
+//! acknowledged them.
 
 use super::super::learners::{self, Step};
 use super::super::members::{Members, ServerId};
@@ -29,7 +30,7 @@ impl Leader {
         }
         self.outstanding.push(txns);
         if zxid::counter(self.proposed) == u32::MAX {
-            return Err("the epoch has no numbers left for transactions: another one must begin".to_owned());
+            return Err("the zxid counter of this epoch is exhausted; a new epoch must start".to_owned());
         }
         Ok(())
     }
@@ -95,10 +96,7 @@ impl Leader {
     }
 
     fn committed(&mut self, last: i64, common: &mut Common) {
-        debug_assert!(
-            self.committed < last && last <= self.proposed,
-            "0x{last:x} is committed out of its turn"
-        );
+        debug_assert!(self.committed < last && last <= self.proposed, "0x{last:x} is committed out of order");
         self.committed = last;
         common.effects.push(Effect::Commit(last));
         while let Some((_, link)) = self.syncs.front().filter(|(zxid, _)| *zxid <= last) {

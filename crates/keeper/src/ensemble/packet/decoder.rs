@@ -1,13 +1,13 @@
-//! Cuts the stream of bytes between two servers into packets.
+//! Decodes the byte stream between two servers into packets.
 
 use super::{Forwarded, Packet, kind, zxid};
 use crate::acl::Id;
 use crate::jute::{JuteError, Reader};
 use crate::txns::{Proposals, Txns};
 
-/// No packet is longer: a transaction is not.
+/// Maximum size of a packet, which is also that of a transaction.
 const MAX_PACKET_BYTES: usize = 256 << 20;
-/// A run of proposals goes on when it has this many bytes.
+/// A run of proposals is emitted once it reaches this size.
 const RUN_BYTES: usize = 1 << 20;
 
 /// A packet as it is on the wire.
@@ -20,7 +20,7 @@ struct Raw<'a> {
     ids: &'a [u8],
 }
 
-/// Cuts what comes from another server into packets.
+/// Decodes the bytes from another server into packets.
 #[derive(Debug, Default)]
 pub struct Decoder {
     bytes: Vec<u8>,
@@ -92,7 +92,7 @@ impl Decoder {
     }
 }
 
-/// Packets of one type in a row.
+/// Consecutive packets of one type.
 #[derive(Debug, Default)]
 struct Run {
     kind: Option<i32>,
@@ -219,11 +219,7 @@ fn read(raw: Raw) -> Result<Packet, JuteError> {
             }
         }
         _ => {
-            return Err(JuteError::Value {
-                what: "type of a packet between servers",
-                value: kind.into(),
-                at: 4,
-            });
+            return Err(JuteError::Value { what: "quorum packet type", value: kind.into(), at: 4 });
         }
     })
 }

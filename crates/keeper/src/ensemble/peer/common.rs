@@ -1,4 +1,4 @@
-//! What a server is and has, whatever it does.
+//! The state that a peer has in every role: its id, membership, epochs and history.
 
 use super::super::history::History;
 use super::super::leader::Reason;
@@ -6,7 +6,7 @@ use super::super::members::{Configuration, Members, ServerId};
 use super::super::{Effect, Epochs, Settings, Snapshot, zxid};
 use crate::txns::Txns;
 
-/// See the module's page.
+/// The state that a peer has in every role.
 #[derive(Debug)]
 pub(in super::super) struct Common {
     pub id: ServerId,
@@ -69,11 +69,7 @@ impl Common {
     }
 
     pub(in super::super) fn save_accepted(&mut self, epoch: i64) {
-        debug_assert!(
-            epoch >= self.epochs.accepted,
-            "it has promised to follow no epoch before {:?}",
-            self.epochs
-        );
+        debug_assert!(epoch >= self.epochs.accepted, "epoch {:?} was already accepted", self.epochs);
         self.epochs.accepted = epoch;
         self.effects.push(Effect::Save(self.epochs));
     }
@@ -84,7 +80,7 @@ impl Common {
             self.unstored = Some(epoch);
             return;
         }
-        debug_assert!(epoch <= self.epochs.accepted, "it has not promised to follow epoch {epoch}");
+        debug_assert!(epoch <= self.epochs.accepted, "epoch {epoch} was not accepted");
         self.epochs.current = epoch;
         self.effects.push(Effect::Save(self.epochs));
     }

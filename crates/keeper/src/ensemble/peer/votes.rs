@@ -1,4 +1,4 @@
-//! A server's part in elections: it tells its vote, and answers those of others.
+//! A peer's handling of election messages: it sends its vote, and responds to those of other servers.
 
 use super::super::Effect;
 use super::super::election::Outcome;
@@ -6,7 +6,8 @@ use super::super::members::{Members, ServerId};
 use super::super::notification::{Notification, State, Vote};
 use super::{MAX_WAITING, Part, Peer};
 
-/// After how long the same words are answered again, in ms. Who asks does so after 200 ms at the earliest.
+/// Minimum interval between responses to an identical notification, in ms. Senders resend after 200 ms at the
+/// earliest.
 const ANSWER_AGAIN_MS: i64 = 100;
 
 impl Peer {
@@ -59,7 +60,7 @@ impl Peer {
                 // Who has voted for this server may have changed its mind before it had decided. Waiting for it would take `initLimit`.
                 tracing::info!(
                     server = told.from,
-                    "leads no longer: a better candidate has come before a quorum"
+                    "stepping down as leader: a better candidate appeared before a quorum formed"
                 );
                 self.election.regret();
                 self.look();

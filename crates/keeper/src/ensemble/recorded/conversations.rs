@@ -1,4 +1,5 @@
-//! The conversations of Apache's `Zab1_0Test`. Its transactions have numbers with gaps, which no leader makes: here they have none.
+//! The message exchanges of Apache's `Zab1_0Test`. That test uses zxids with gaps, which no real leader
+//! produces; here they have none.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! In the place of each leader.
+//! Replays the recordings with a peer in the role of each leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,8 @@ use super::{
     text, transactions,
 };
 
-/// Where a peer says something else than a leader: recording, connection, with what each begins to synchronize the learner, and why it may.
+/// The known differences between a peer and a recorded leader: the recording, the connection, how each starts
+/// to synchronize the learner, and why that is acceptable.
 const DIFFERENCES: [(&str, u64, [&str; 2], &str); 10] = [
     ("busy", 11, ["DIFF 100000004", "DIFF 100000004"], IN_FLIGHT),
     ("observer", 9, ["SNAP 0", "DIFF 100000002"], FROM_THE_LOG),
@@ -28,7 +29,7 @@ const NOTHING_YET: &str = "the leader has begun its epoch and written nothing: b
 const CUT: &str =
     "the learner can forget its last transaction, though the leader has gone on in another epoch";
 
-/// A peer that leads an epoch, and all that it has said over each connection.
+/// A peer that leads an epoch, and everything that it has sent on each connection.
 struct Leader<'a> {
     peer: Peer,
     txns: &'a BTreeMap<i64, Vec<u8>>,

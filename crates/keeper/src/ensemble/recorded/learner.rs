@@ -1,13 +1,14 @@
-//! In the place of each learner.
+//! Replays the recordings with a peer in the role of each learner.
 
 use super::super::{Effect, Epochs, Event, Packet, Peer, Settings, Stored, Vote, zxid};
 use super::{Line, RECORDINGS, configurations, elect, packet, read, single, text};
 use crate::storage::snapshot_reader::read_stream;
 
-/// What a learner says on its own, and not because of its clients.
+/// The packet types that a learner sends on its own initiative, and not on behalf of its clients.
 const ITS_OWN: [&str; 4] = ["FOLLOWERINFO", "OBSERVERINFO", "ACKEPOCH", "ACK"];
 
-/// What a peer says where a learner has said something else, by recording and connection, and why it may.
+/// The known differences between a peer and a recorded learner, by recording and connection, and why they are
+/// acceptable.
 const DIFFERENCES: [(&str, u64, &str); 2] = [("busy_3.8", 13, ACKS_MORE), ("diff_3.8", 13, ACKS_MORE)];
 const ACKS_MORE: &str = "3.8.0 also acknowledges transactions that came with their commits. Nobody waits for that; 3.9.5 does not.";
 

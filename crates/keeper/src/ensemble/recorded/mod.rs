@@ -1,11 +1,12 @@
-//! What real ensembles have said, and what this one says in their place.
+//! Compatibility tests that replay traffic recorded from real Apache ZooKeeper ensembles.
 //!
-//! `tests/data/ensembles` has conversations between three Apache ZooKeeper servers of 3.9.4 (`…_3.8`: of 3.8.0). The first lines of each tell
-//! what happened. Every other line is a packet: when it was sent (ms), from whom, to whom, to which port, the connection's number, its type,
-//! and its bytes.
+//! `tests/data/ensembles` has the traffic between three Apache ZooKeeper 3.9.4 servers (`…_3.8`: 3.8.0). The
+//! first lines of each file describe the scenario. Every other line is a packet: its time (ms), sender,
+//! receiver, port, connection number, type and bytes.
 //!
-//! A peer is put in the place of each learner and of each leader, with what that one had on its disk, and hears what that one heard. It must
-//! say the same, byte for byte, but for the differences that the tests list with their reasons.
+//! A peer replaces each learner and each leader in turn, with the same data on disk and the same incoming
+//! packets. It must send the same packets, byte for byte, except for the differences that the tests list with
+//! their reasons.
 
 mod conversations;
 mod leader;

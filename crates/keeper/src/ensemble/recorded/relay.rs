@@ -1,4 +1,4 @@
-//! What a follower says to observers that learn from it, as Apache's `ObserverMaster` does.
+//! Tests the packets that a follower sends to its observers against those of Apache's `ObserverMaster`.
 
 use super::super::{
     Effect, Epochs, Event, Forwarded, LinkId, Members, Packet, Peer, Settings, Stored, Vote, zxid,

@@ -1,7 +1,9 @@
-//! What a leader sends to a learner that lacks something, or has too much: the cases of Apache's `LearnerHandlerTest`, `DIFFSyncTest`,
-//! `DIFFSyncConsistencyTest` and `TruncateTest`, put to a peer that leads.
+//! Tests how a leader synchronizes a learner that is missing transactions or has extra ones. The cases are
+//! those of Apache's `LearnerHandlerTest`, `DIFFSyncTest`, `DIFFSyncConsistencyTest` and `TruncateTest`, run
+//! against a leading peer.
 //!
-//! Where a test's log has gaps within an epoch, the ones here have none: no leader leaves any.
+//! Where an original test's log has gaps within an epoch, the log here has none, because no real leader
+//! leaves any.
 
 use super::super::{Effect, Epochs, Event, Members, Packet, Peer, Settings, Stored, Vote, zxid};
 use super::elect;
@@ -42,7 +44,7 @@ const CASES: &[Case] = &[
     ("testTruncate", "0:0", "1:1-12", "1:52", "TRUNC 1:12", None),
 ];
 
-/// Why a peer may send something else.
+/// Why a peer may send something other than Apache's leader does.
 #[derive(Clone, Copy, Debug)]
 enum Why {
     /// Apache's leader wants to find the learner's own transaction in its log. This one knows that none is missing behind it.

@@ -1,9 +1,9 @@
-//! What goes wrong in the simulated world.
+//! The faults that the simulation injects.
 
 use super::super::{Event, Role};
 use super::world::{What, World};
 
-/// No fault lasts longer, in ms.
+/// Maximum duration of a fault, in ms.
 pub(super) const FAULT_MS: i64 = 3000;
 
 /// A fault that lasts.

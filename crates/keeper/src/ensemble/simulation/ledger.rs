@@ -1,9 +1,11 @@
-//! What must hold in an ensemble, whatever happens: the invariants of ZooKeeper's TLA+ specification, and that equal zxids mean equal trees.
+//! Checks the invariants of an ensemble in the simulation: those of ZooKeeper's TLA+ specification, and that
+//! equal zxids imply equal trees.
 //!
-//! A server *delivers* a transaction when it has it applied while it serves clients. All that is ever delivered, by whomever, is written down
-//! here once and in one order, and whoever delivers must do so in this order and without gaps. That one rule is *PrefixConsistency*,
-//! *Agreement* and *TotalOrder*. The others are named where they are checked; *ShouldNotBeTriggered*, that nobody ever gets a message that has
-//! no place, is checked after each step of a server.
+//! A server *delivers* a transaction when it has applied it while serving clients. Every transaction that any
+//! server delivers is recorded here once, in a single order, and all servers must deliver in this order
+//! without gaps. That one rule covers *PrefixConsistency*, *Agreement* and *TotalOrder*. The other invariants
+//! are named where they are checked. *ShouldNotBeTriggered* (no server receives an unexpected message) is
+//! checked after each step of a server.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,9 +1,10 @@
-//! Whole ensembles in a simulated world, where everything goes wrong that can.
+//! Deterministic simulation of whole ensembles, with fault injection.
 //!
-//! A seed decides all: who crashes at which effect, what is lost on the way, whose disk is full, whose clock is fast. After each step the
-//! invariants of `ledger` hold; and when nothing goes wrong any more, there is one leader and all servers become equal.
+//! A seed determines everything: which server crashes at which effect, which messages are lost, whose disk is
+//! full, and whose clock is fast. The invariants of `ledger` are checked after each step. Once the faults
+//! stop, there must be one leader, and all servers must converge.
 //!
-//! `ENSEMBLE_SEEDS=1000..9000` runs those seeds, `ENSEMBLE_VERBOSE=1` tells each step.
+//! `ENSEMBLE_SEEDS=1000..9000` runs those seeds, and `ENSEMBLE_VERBOSE=1` prints each step.
 
 mod faults;
 mod ledger;
@@ -16,12 +17,12 @@ use super::{Role, Settings};
 use faults::FAULT_MS;
 use world::{What, World};
 
-/// So long things go wrong, in ms.
+/// How long faults are injected, in ms.
 const TROUBLE_MS: i64 = 12_000;
-/// So long an ensemble has to recover from whatever has happened, in ms.
+/// How long an ensemble may take to recover after the faults stop, in ms.
 const RECOVERY_MS: i64 = 60_000;
 
-/// Seeds with which faults were found that the first hundred do not show.
+/// Seeds that found bugs which the first hundred seeds do not reveal.
 const FOUND_FAULTS: [u64; 4] = [2405, 3641, 5760, 6125];
 
 /// Names the seed of a failure.

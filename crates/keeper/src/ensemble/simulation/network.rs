@@ -1,4 +1,4 @@
-//! Connections between simulated servers. What is sent over one arrives in order; it may end in the middle.
+//! Connections between simulated servers. They deliver in order, and can break at any point.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,7 +6,7 @@ use super::super::{Decoder, Event, LinkId, Notification, Packet, Snapshot};
 use super::server::tree_of;
 use super::world::{What, World};
 
-/// What is on its way over a link.
+/// Data in flight on a link.
 #[derive(Debug)]
 pub(super) enum Item {
     Bytes(Vec<u8>),
@@ -52,7 +52,7 @@ pub(super) fn by_name(name: LinkId) -> (usize, usize) {
     (name as usize / 2, name as usize % 2)
 }
 
-/// A connection between two election ports, as one of both servers sees it.
+/// A connection between two election ports, as seen by one of the two servers.
 #[derive(Debug, Default)]
 pub(super) struct Line {
     pub up: bool,

@@ -1,4 +1,4 @@
-//! A simulated server: the shell around a [`Peer`], with a disk, a tree, and a clock of its own.
+//! A simulated server: a driver for a [`Peer`], with its own disk, tree and clock.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use crate::tree::Tree;
 use crate::txn::{CreateKind, CreateTxn, LoggedTxn, Txn, TxnHeader};
 use crate::txns::{Proposals, Txns};
 
-/// What is left when the power goes.
+/// The state that survives a power loss.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
     pub epochs: Epochs,
@@ -197,12 +197,12 @@ impl Server {
     pub(super) fn carry_out(&mut self, effect: Effect, ledger: &mut Ledger) -> Option<Effect> {
         match effect {
             Effect::Save(epochs) => {
-                assert!(epochs.accepted >= self.disk.epochs.accepted, "a promise is taken back");
+                assert!(epochs.accepted >= self.disk.epochs.accepted, "the accepted epoch decreased");
                 let begins_with = ledger.begins_with(epochs.current);
                 assert!(
                     epochs.current == self.disk.epochs.current
                         || begins_with.is_none_or(|zxid| self.disk.has(zxid)),
-                    "an epoch counts whose history is not on the disk"
+                    "the current epoch was saved before its history was on disk"
                 );
                 self.disk.epochs = epochs;
             }

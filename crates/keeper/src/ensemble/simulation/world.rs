@@ -1,4 +1,4 @@
-//! The simulated world: time, servers, and what goes on between them.
+//! The simulated world: time, the servers, and the events between them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use super::random::Random;
 use super::server::Server;
 use crate::txns::Txns;
 
-/// Something that is going to happen. Servers are told by their place; with them goes the life that it is meant for.
+/// A scheduled event. Servers are identified by their index, together with the incarnation that the event is
+/// meant for.
 #[derive(Debug)]
 pub(super) enum What {
     Start(usize),
@@ -102,7 +103,7 @@ impl World {
     /// Until nothing happens before `until_ms`.
     pub(super) fn run_until(&mut self, until_ms: i64) {
         while let Some(entry) = self.agenda.first_entry().filter(|entry| entry.key().0 <= until_ms) {
-            assert!(self.scheduled < 200_000, "the servers do not come to rest");
+            assert!(self.scheduled < 200_000, "the servers do not converge");
             let ((at_ms, _), what) = entry.remove_entry();
             self.now_ms = at_ms;
             if self.verbose {

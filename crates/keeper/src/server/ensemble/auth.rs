@@ -1,7 +1,9 @@
-//! How servers prove to each other who they are: SASL DIGEST-MD5 in the packets of ZooKeeper's `QuorumAuth`, at the beginning of a connection.
+//! Quorum authentication: SASL DIGEST-MD5 between servers at the start of a connection, in the packets of
+//! ZooKeeper's `QuorumAuth`.
 //!
-//! Who connects begins, if it is told to (`quorum.auth.learnerRequireSasl`). Who is connected to answers, and insists on it, or not yet
-//! (`quorum.auth.serverRequireSasl`): so an ensemble can begin with it server by server.
+//! The connecting server authenticates if `quorum.auth.learnerRequireSasl` is set. The accepting server
+//! responds, and requires authentication only if `quorum.auth.serverRequireSasl` is set. An ensemble can
+//! therefore enable it in a rolling restart.
 
 use std::io::{self, Read, Write};
 
@@ -14,12 +16,12 @@ use crate::config::QuorumSasl;
 use crate::jute::Write as _;
 use crate::sasl::{SaslClient, SaslServer, Service};
 
-/// Begins each packet. Nothing else between servers begins so.
+/// The magic number of each authentication packet. No other message between servers starts with it.
 const MAGIC: i64 = (0xa0db_cafe_cafe_1234_u64 as i64).wrapping_neg();
 const IN_PROGRESS: i32 = 0;
 const SUCCESS: i32 = 1;
 const ERROR: i32 = -1;
-/// A token of DIGEST-MD5 is not longer (RFC 2831).
+/// Maximum size of a DIGEST-MD5 token (RFC 2831).
 const MAX_TOKEN_BYTES: i32 = 4096;
 
 /// Proves to the server at the other end who this one is, if that is wanted.
@@ -41,7 +43,8 @@ pub(super) fn prove(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Resul
 
 fn refused(user: &str) -> io::Error {
     io::Error::other(format!(
-        "the server does not let `{user}` in: its JAAS section QuorumServer needs user_{user} with the password of this server's QuorumLearner"
+        "the server rejected the user `{user}`: its JAAS section QuorumServer needs user_{user} with \
+         the password of this server's QuorumLearner"
     ))
 }
 
@@ -54,22 +57,22 @@ pub(super) fn demand(stream: &mut Stream, sasl: Option<&QuorumSasl>) -> io::Resu
         stream.give_back(&first);
         return match sasl.required {
             true => Err(io::Error::other(
-                "it does not prove who it is, which quorum.auth.serverRequireSasl=true demands: set \
-                 quorum.auth.learnerRequireSasl=true there",
+                "the other server did not authenticate, which quorum.auth.serverRequireSasl=true \
+                 requires: set quorum.auth.learnerRequireSasl=true there",
             )),
             false => Ok(()),
         };
     }
     stream.give_back(&first);
     match examine(stream, sasl) {
-        Ok(user) => tracing::debug!(user, "another server has proved who it is"),
+        Ok(user) => tracing::debug!(user, "another server authenticated"),
         Err(error) => {
             // Why it failed counts more than whether it can be told.
             let _ = send(stream, ERROR, b"");
             if sasl.required {
                 return Err(error);
             }
-            tracing::warn!(%error, "another server has not proved who it is, and need not");
+            tracing::warn!(%error, "another server failed to authenticate; accepting it, since authentication is not required");
         }
     }
     Ok(())
@@ -105,7 +108,9 @@ fn receive(stream: &mut Stream) -> io::Result<(i32, Vec<u8>)> {
     let [a, b, c, d, e, f, g, h, status @ .., i, j, k, l] = header;
     let (magic, length) = (i64::from_be_bytes([a, b, c, d, e, f, g, h]), i32::from_be_bytes([i, j, k, l]));
     if magic != MAGIC || length > MAX_TOKEN_BYTES {
-        return Err(io::Error::other("it speaks no SASL: set quorum.auth.enableSasl=true there"));
+        return Err(io::Error::other(
+            "the other server does not use SASL: set quorum.auth.enableSasl=true there",
+        ));
     }
     let mut token = vec![0; usize::try_from(length).unwrap_or(0)];
     stream.read_exact(&mut token)?;
@@ -115,6 +120,8 @@ fn receive(stream: &mut Stream) -> io::Result<(i32, Vec<u8>)> {
 /// What nobody can guess.
 fn nonce() -> io::Result<String> {
     let mut bytes = [0; 32];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system gives no random bytes"))?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| io::Error::other("the system random number generator failed"))?;
     Ok(STANDARD.encode(bytes))
 }

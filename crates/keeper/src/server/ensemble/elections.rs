@@ -1,7 +1,8 @@
-//! Connections for elections: one between each two servers, which the one with the larger number has opened.
+//! Election connections: one per pair of servers, opened by the server with the higher id.
 //!
-//! A server that has something to say and no connection opens one. If its number is the smaller one, it only says who it is: the other one
-//! closes the connection, and opens its own. Only the newest notification to each server waits.
+//! A server that has a notification to send and no connection opens one. If its id is the lower one, it only
+//! identifies itself; the other server then closes the connection and opens its own. Only the newest
+//! notification for each server is queued.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::{self, Read, Write};
@@ -15,13 +16,13 @@ use crate::ensemble::{
     Address, Event, Greeting, MAX_NOTIFICATION_BYTES, Member, Members, Notification, ServerId,
 };
 
-/// After how long a connection is taken for dead that takes nothing: a new one gets through as soon as the network is mended, and the old one
-/// only at the system's next attempt, before which it waits ever longer.
+/// A connection that accepts no data for this long is considered dead. A new connection succeeds as soon as
+/// the network recovers, whereas the old one waits for the next TCP retransmission, which backs off.
 const DEAD_AFTER: Duration = Duration::from_secs(2);
-/// So many different things are told of other servers.
+/// Maximum number of distinct warnings about other servers.
 const MAX_TOLD: usize = 100;
 
-/// See the module's page.
+/// The election connections to all other servers.
 #[derive(Clone)]
 pub(super) struct Elections(Arc<Shared>);
 
@@ -133,11 +134,11 @@ impl Elections {
                 Ok(Some(stream)) => elections.begin(to, stream),
                 Ok(None) => {}
                 // It will be tried again with the next notification.
-                Err(error) => tracing::debug!(server = to, %error, "cannot connect for an election"),
+                Err(error) => tracing::debug!(server = to, %error, "cannot open an election connection"),
             }
         });
         if let Err(error) = spawned {
-            tracing::warn!(server = to, %error, "cannot connect for an election");
+            tracing::warn!(server = to, %error, "cannot open an election connection");
             self.state().dialling.remove(&to);
         }
     }
@@ -184,17 +185,18 @@ impl Elections {
         if greeting.addresses.is_empty() {
             self.warn_once(
                 greeting.id,
-                "speaks as ZooKeeper did before 3.5, and cannot follow a server of today: update it",
+                "uses the protocol of ZooKeeper before 3.5, and cannot follow a current server; \
+                 upgrade it",
             );
         } else if self.state().members.get(greeting.id).is_none() {
             self.warn_once(
                 greeting.id,
-                "is none of this ensemble's: it needs the same `server.` line on all servers",
+                "is not a member of this ensemble; it needs the same `server.` line on all servers",
             );
         }
         let own = self.0.id;
         if greeting.id == own {
-            tracing::warn!(peer = %stream.peer()?, id = own, "another server has this one's number: each needs its own `myid`");
+            tracing::warn!(peer = %stream.peer()?, id = own, "another server has the same id as this one; each needs a unique `myid`");
             stream.shut_down();
         } else if greeting.id < own {
             stream.shut_down();
@@ -214,10 +216,10 @@ impl Elections {
         if self.0.security.keep_alive
             && let Err(error) = stream.keep_alive()
         {
-            tracing::warn!(server = with, %error, "cannot set tcpKeepAlive on a connection for elections");
+            tracing::warn!(server = with, %error, "cannot set tcpKeepAlive on an election connection");
         }
         if let Err(error) = stream.give_up_after(DEAD_AFTER) {
-            tracing::warn!(server = with, %error, "cannot limit how long a connection for elections may be dead");
+            tracing::warn!(server = with, %error, "cannot set the TCP timeout of an election connection");
         }
         let next = Arc::new(Next::default());
         let number = {
@@ -238,7 +240,7 @@ impl Elections {
             tracing::debug!(
                 server = with,
                 error = result.err().map(tracing::field::display),
-                "a connection for elections ends"
+                "an election connection was closed"
             );
             elections.end(with, number);
         })
@@ -253,7 +255,7 @@ impl Elections {
             })
         });
         if let Err(error) = threads {
-            tracing::warn!(server = with, %error, "cannot serve a connection for elections");
+            tracing::warn!(server = with, %error, "cannot serve an election connection");
             self.end(with, number);
         }
     }
@@ -276,7 +278,10 @@ impl Elections {
         if let Some(difference) = difference {
             self.warn_once(
                 server,
-                &format!("has another ensemble in its configuration: {difference}; all must have the same `server.` lines"),
+                &format!(
+                    "has a different ensemble configuration: {difference}; all servers must have the \
+                 same `server.` lines"
+                ),
             );
         }
     }
@@ -289,7 +294,7 @@ impl Elections {
             stream.read_exact(&mut length)?;
             let length = u32::from_be_bytes(length) as usize;
             if length > MAX_NOTIFICATION_BYTES {
-                return Err(io::Error::other(format!("a notification of {length} bytes")));
+                return Err(io::Error::other(format!("invalid notification length: {length} bytes")));
             }
             bytes.resize(length, 0);
             stream.read_exact(&mut bytes)?;
@@ -298,7 +303,7 @@ impl Elections {
                     self.compare(from, notification.config.as_deref());
                     self.0.events.send(Event::Notification(notification));
                 }
-                Err(error) => tracing::warn!(server = from, %error, "cannot read a notification"),
+                Err(error) => tracing::warn!(server = from, %error, "cannot decode a notification"),
             }
         }
     }
@@ -341,7 +346,7 @@ fn difference(own: &Members, other: &Members) -> Option<String> {
         }
     }
     let more = other.iter().find(|(id, _)| own.get(*id).is_none());
-    more.map(|(id, _)| format!("server.{id} is there, and not here"))
+    more.map(|(id, _)| format!("server.{id} is configured there, but not here"))
 }
 
 impl Connection {
@@ -361,7 +366,10 @@ mod tests {
         for (text, wanted) in [
             ("server.1=127.0.0.1:1:2:participant;0.0.0.0:2181\nserver.2=b.example.com:1:2", None),
             ("server.1=a:1:2", Some("server.2 is missing there")),
-            ("server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2", Some("server.3 is there, and not here")),
+            (
+                "server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2",
+                Some("server.3 is configured there, but not here"),
+            ),
             (
                 "server.1=a:1:2:observer\nserver.2=b:1:2",
                 Some("server.1=a:1:2:observer there, and server.1=a:1:2:participant here"),

@@ -1,7 +1,8 @@
-//! Whose data a directory holds: a file in `dataDir` beside `version-2`, with the server's number and the ensemble.
+//! Records which server and ensemble own a data directory, in a file in `dataDir` next to `version-2`.
 //!
-//! What a server has promised and logged counts as its own, once. If another server took it over, or one of another ensemble, a quorum
-//! could agree to what was never committed, or lose what was. So both are refused before anything is written.
+//! A server's epochs and log must count towards a quorum only once, and only for that server. If another
+//! server, or a member of another ensemble, took them over, a quorum could accept uncommitted transactions or
+//! lose committed ones. Both cases are rejected before anything is written.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ const NAME: &str = ".streamkeeper.member";
 const TEMPORARY: &str = ".streamkeeper.member.tmp";
 const DATA: &str = "version-2";
 const ID: &str = "myid=";
-/// An ensemble takes no more.
+/// Maximum size of the file.
 const MAX_BYTES: u64 = 1 << 20;
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
@@ -50,7 +51,7 @@ pub(super) fn check(disk: &dyn Disk, dir: &Path, id: ServerId, members: &Members
 fn stranger(text: &str, id: ServerId, members: &Members) -> Option<String> {
     let found: Option<ServerId> = text.lines().find_map(|line| line.strip_prefix(ID)?.trim().parse().ok());
     if let Some(found) = found.filter(|found| *found != id) {
-        return Some(format!("server {found}, and this is server {id} (myid)"));
+        return Some(format!("server {found}, but this is server {id} (myid)"));
     }
     // An address may change, and servers come and go; but not all of them at once.
     let before = Members::parse(text).ok().filter(|before| before.iter().next().is_some())?;
@@ -59,8 +60,9 @@ fn stranger(text: &str, id: ServerId, members: &Members) -> Option<String> {
     };
     let (before, now) = (addresses(&before), addresses(members));
     let is_same = before.iter().any(|address| now.contains(address));
-    (!is_same)
-        .then(|| format!("an ensemble of {}, none of which is among this one's servers", before.join(", ")))
+    (!is_same).then(|| {
+        format!("an ensemble of {}, none of which is in this server's configuration", before.join(", "))
+    })
 }
 
 /// Notes whose data it is from now on.
@@ -106,7 +108,7 @@ mod tests {
         look(2, &["a", "b", "c"]).unwrap();
         look(2, &["a", "new", "newer", "d"]).unwrap();
         let told = look(3, &["a", "b", "c"]).unwrap_err().to_string();
-        assert!(told.contains("server 2, and this is server 3"), "{told}");
+        assert!(told.contains("server 2, but this is server 3"), "{told}");
         let told = look(2, &["x", "y", "z"]).unwrap_err().to_string();
         assert!(
             told.contains("an ensemble of a:2888:3888, b:2888:3888, c:2888:3888, none of which"),

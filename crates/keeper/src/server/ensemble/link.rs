@@ -1,7 +1,7 @@
-//! A link: a connection to a quorum port, as learner or as leader.
+//! A link: a connection to a quorum port, on the learner's or the leader's side.
 //!
-//! One thread reads packets and hands them to the event loop; another one writes what the event loop has for the other side. A snapshot or a
-//! long part of the log is written, and a snapshot read, without the event loop waiting for it.
+//! One thread reads packets and passes them to the event loop, and another writes the event loop's output.
+//! Snapshots and long log ranges are written, and snapshots are read, without blocking the event loop.
 
 use std::io::{self, BufWriter, Read, Write};
 use std::sync::Arc;
@@ -17,14 +17,15 @@ use crate::storage::purge::kept_since;
 use crate::storage::{DataDirs, Disk, LogRange, StorageError, snapshot};
 use crate::tree::Frozen;
 
-/// Read at once.
+/// Size of the read buffer.
 const READ_BYTES: usize = 64 * 1024;
-/// Written at once.
+/// Size of the write buffer.
 const WRITE_BYTES: usize = 64 * 1024;
-/// A learner for which more waits is too slow: it is hung up on, and gets what it lacks when it comes back.
+/// A learner with more queued bytes than this is too slow. It is disconnected, and synchronizes when it
+/// reconnects.
 const MAX_WAITING_BYTES: usize = 256 << 20;
 
-/// What is to be written.
+/// An item in a link's send queue.
 pub(super) enum Outgoing {
     Packet(Packet),
     /// Transactions from the log, behind the first zxid and up to the second. What comes last is held until they have gone.
@@ -64,7 +65,7 @@ pub(super) struct Link {
     stream: Stream,
 }
 
-/// Where the log is, for those who must be sent parts of it.
+/// The location of the transaction log, for sending ranges of it to learners.
 #[derive(Clone)]
 pub(in crate::server) struct LogFiles {
     pub(in crate::server) disk: Arc<dyn Disk>,
@@ -91,7 +92,7 @@ impl Link {
         super::spawn("keeper-link-in", move || {
             first.into_iter().for_each(|first| events.send(first));
             if let Err(error) = read(id, &mut reading, &events, extended_types, &received) {
-                tracing::info!(peer = reading.peer().ok().map(tracing::field::display), %error, "a connection between servers ends");
+                tracing::info!(peer = reading.peer().ok().map(tracing::field::display), %error, "a connection to another server was closed");
             }
             reading.shut_down();
             events.send(Event::Closed(id));
@@ -126,7 +127,7 @@ impl Link {
         if self.traffic.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > MAX_WAITING_BYTES {
             tracing::warn!(
                 peer = self.stream.peer().ok().map(tracing::field::display),
-                "another server takes too little of what it is sent"
+                "another server is reading too slowly"
             );
             return self.stream.shut_down();
         }

@@ -1,7 +1,7 @@
-//! The connections between the servers of an ensemble, on the quorum port (`link`) and on the election port (`elections`).
+//! Networking between ensemble members, on the quorum port (`link`) and the election port (`elections`).
 //!
-//! Each has threads of its own, which wait for the network; what comes reaches the event loop as [`Event`]s, in order, and bounded: who
-//! sends more than the event loop takes is not read from.
+//! Each connection has its own blocking threads. Incoming data reaches the event loop as [`Event`]s, in order
+//! and through a bounded queue, so a sender that outpaces the event loop is backpressured.
 
 mod auth;
 mod elections;
@@ -35,19 +35,20 @@ use crate::core::LinkTraffic;
 use crate::ensemble::{Address, Configuration, Event, LinkId, Members, ServerId};
 use crate::tls::peers::PeerTls;
 
-/// So many events wait for the event loop. Each may hold a run of transactions.
+/// Capacity of the event loop's queue. Each event may hold a run of transactions.
 const MAX_EVENTS: usize = 64;
-/// So many connections may be on their way in on each port: members are few, and who they are is said at once.
+/// Maximum number of incoming connections per port that are still in their handshake. Members are few, and
+/// identify themselves immediately.
 const MAX_ARRIVING: usize = 64;
 
-/// A server that is silent for so long is connected to anew: the system would wait ever longer before it says something again, and not
-/// notice soon that a network is mended.
+/// A connection attempt that gets no response for this long is restarted. TCP's own retransmissions back off,
+/// and would notice a recovered network late.
 const CONNECT_AGAIN: Duration = Duration::from_secs(1);
 
-/// So long a follower has to answer an observer, which can go to another one.
+/// How long an observer waits for a follower's response before it tries another one.
 const RELAY_TIME: Duration = Duration::from_secs(2);
 
-/// What a member needs to know to talk to the others.
+/// The options of a member's connections to other members.
 #[derive(Debug, Clone)]
 pub(super) struct NetworkOptions {
     pub(super) id: ServerId,
@@ -73,7 +74,7 @@ pub(super) struct NetworkOptions {
     pub(super) extended_types: bool,
 }
 
-/// How connections to other servers are made, and made safe.
+/// The TLS, SASL and timeout settings of connections to other servers.
 #[derive(Debug, Clone)]
 pub(super) struct Security {
     /// `None`: nothing is encrypted.
@@ -88,7 +89,7 @@ pub(super) struct Security {
     pub(super) keep_alive: bool,
 }
 
-/// A way to the event loop.
+/// Sends events to the event loop, and wakes it.
 #[derive(Clone)]
 pub(super) struct Events {
     sender: SyncSender<Event>,
@@ -194,7 +195,7 @@ impl Network {
         let Some((listener, port)) = self.ports.get(listener) else { return };
         while let Ok((socket, peer)) = listener.accept() {
             if self.arriving.fetch_add(1, Ordering::Relaxed) >= MAX_ARRIVING {
-                tracing::warn!(%peer, "refused a connection to a port for servers: too many are on their way in");
+                tracing::warn!(%peer, "rejected a connection to a quorum or election port: too many handshakes are in progress");
                 self.arriving.fetch_sub(1, Ordering::Relaxed);
                 continue;
             }
@@ -208,7 +209,7 @@ impl Network {
                     Port::Observer => links.accepted(socket, |link| Some(Event::ForRelay(link))),
                 });
                 if let Err(error) = served {
-                    tracing::info!(%peer, %error, "refused a connection to a port for servers");
+                    tracing::info!(%peer, %error, "rejected a connection to a quorum or election port");
                 }
                 arriving.fetch_sub(1, Ordering::Relaxed);
             });
@@ -250,7 +251,7 @@ impl Network {
         if Arc::strong_count(turns) > most {
             tracing::warn!(
                 most,
-                "sent a learner away: enough others are getting what they lack (maxConcurrent…Syncs)"
+                "rejected a learner: too many others are synchronizing (maxConcurrent…Syncs)"
             );
             if let Some(link) = self.links.open().get(&link) {
                 link.send(Outgoing::HangUp);
@@ -266,12 +267,12 @@ impl Network {
         if let Some(files) = &self.options.files
             && let Err(error) = files.store(id, current, next)
         {
-            tracing::error!(%error, "the ensemble's members have changed, and are not stored: the next start begins with the old ones");
+            tracing::error!(%error, "cannot store the ensemble's new membership; the next start uses the old one");
         }
         if let Some((disk, dir)) = &self.ports.data
             && let Err(error) = identity::write(&**disk, dir, id, current)
         {
-            tracing::error!(%error, "cannot note which ensemble the data are of");
+            tracing::error!(%error, "cannot record which ensemble owns the data directory");
         }
         self.ports.follow(current);
         self.elections.set_members(&all(current, next));
@@ -287,12 +288,12 @@ impl Network {
                 links.begin(stream, |link| Some(Event::Dialled(to, Some(link))))
             });
             if let Err(error) = opened {
-                tracing::info!(server = to, %error, "cannot connect to whom this server is to learn from");
+                tracing::info!(server = to, %error, "cannot connect to the leader or observer master");
                 links.events.send(Event::Dialled(to, None));
             }
         });
         if let Err(error) = spawned {
-            tracing::warn!(%error, "cannot connect to whom this server is to learn from");
+            tracing::warn!(%error, "cannot connect to the leader or observer master");
             self.links.events.send(Event::Dialled(to, None));
         }
     }

@@ -1,5 +1,6 @@
-//! The ports on which other servers come: for elections, for those who learn from a leader, and for observers of a follower. They move when this
-//! server's own line in the configuration changes; connections that are there stay.
+//! The listeners for other servers: the election port, the quorum port, and a follower's observer master
+//! port. They are rebound when this server's line in the configuration changes; existing connections stay
+//! open.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -15,10 +16,10 @@ use super::{NetworkOptions, identity};
 use crate::ensemble::{Members, ServerId};
 use crate::storage::Disk;
 
-/// How long to wait for an address. Apache's number.
+/// Delay before a failed bind is retried. The value is Apache's.
 const BIND_AGAIN: Duration = Duration::from_secs(1);
 
-/// What a port is for.
+/// The purpose of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Port {
     Quorum,
@@ -26,7 +27,7 @@ pub(super) enum Port {
     Observer,
 }
 
-/// Where this server listens, and for what.
+/// An address on which this server listens, and its purpose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Place {
     /// `None`: on all of the machine's addresses.
@@ -35,7 +36,7 @@ struct Place {
     of: Port,
 }
 
-/// See the module's page.
+/// The listeners on which other servers connect.
 pub(in crate::server) struct Ports {
     id: ServerId,
     listen_on_all: bool,
@@ -146,9 +147,10 @@ impl Ports {
                 continue;
             }
             match self.add(&place) {
-                Ok(()) => tracing::info!(?place, "listens for other servers elsewhere"),
+                Ok(()) => tracing::info!(?place, "listening for other servers on a new address"),
                 Err(error) => {
-                    tracing::error!(%error, "this server's line in the configuration has changed, and it cannot listen there yet");
+                    tracing::error!(%error, "this server's line in the configuration has changed, but it cannot listen on \
+                     the new address yet");
                     self.again = Some(Instant::now() + BIND_AGAIN);
                 }
             }
@@ -177,7 +179,7 @@ fn listen(place: &Place, tries: u32) -> Result<TcpListener, ServerError> {
     loop {
         match listen_once(place) {
             Err(error) if may_come(&error) && (tries == 0 || tried < tries) => {
-                tracing::warn!(%error, "tries again in a second");
+                tracing::warn!(%error, "cannot bind the port; retrying in a second");
                 std::thread::sleep(BIND_AGAIN);
                 tried = tried.saturating_add(1);
             }
@@ -204,7 +206,7 @@ fn listen_once(place: &Place) -> Result<TcpListener, ServerError> {
     if place.host.is_none() {
         addresses.push(SocketAddr::from(([0, 0, 0, 0], port)));
     }
-    let mut failure = io::Error::other("the name has no address");
+    let mut failure = io::Error::other("the host name resolves to no address");
     for address in &addresses {
         match TcpListener::bind(*address) {
             Ok(listener) => return Ok(listener),

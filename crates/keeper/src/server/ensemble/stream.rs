@@ -1,4 +1,4 @@
-//! A connection between two servers, which one thread reads and another one writes.
+//! A plaintext or TLS connection between two servers, which one thread reads and another writes.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -9,12 +9,12 @@ use rustls::Connection;
 
 use crate::tls::peers::PeerTls;
 
-/// Encrypted at once; rustls holds back no more than 64 KiB.
+/// Number of bytes that are encrypted at once. rustls buffers at most 64 KiB.
 const PIECE_BYTES: usize = 16 * 1024;
-/// Reads until the other side of a finished connection must have closed it.
+/// Maximum number of reads while waiting for the other side to close a finished connection.
 const MAX_LAST_READS: usize = 64;
 
-/// See the module's page. Clones are the same connection: one of them reads, and one writes.
+/// A plaintext or TLS connection to another server. Clones share the connection: one reads, and one writes.
 #[derive(Debug, Clone)]
 pub(super) struct Stream {
     socket: Arc<TcpStream>,
@@ -158,16 +158,18 @@ fn explained(error: io::Error, time: Duration) -> io::Error {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
             error.kind(),
             format!(
-                "the other server has ended the TLS handshake ({error}): does it have sslQuorum or portUnification?"
+                "the other server aborted the TLS handshake ({error}); does it have sslQuorum or \
+                 portUnification?"
             ),
         ),
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-            io::Error::new(error.kind(), format!("the TLS handshake has taken more than {time:?}"))
+            io::Error::new(error.kind(), format!("the TLS handshake timed out after {time:?}"))
         }
         io::ErrorKind::InvalidData if error.to_string().contains("invalid message") => io::Error::new(
             error.kind(),
             format!(
-                "the other server speaks no TLS ({error}): set sslQuorum or portUnification on all servers"
+                "the other server does not use TLS ({error}): set sslQuorum or portUnification on \
+                 all servers"
             ),
         ),
         _ => error,

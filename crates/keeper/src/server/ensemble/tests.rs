@@ -1,4 +1,4 @@
-//! Both ends of connections between servers, over sockets of this machine.
+//! Tests both ends of the connections between servers, over loopback sockets.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -122,7 +122,7 @@ fn servers_are_whom_their_certificates_name() {
     assert!(told.contains("for elsewhere.invalid, not for 127.0.0.1"), "{told}");
     let (_, told) = connect(with("elsewhere", true), with("two", true));
     let told = told.unwrap_err().to_string();
-    assert!(told.contains("for elsewhere.invalid: neither for 127.0.0.1 nor for"), "{told}");
+    assert!(told.contains("for elsewhere.invalid, which matches neither 127.0.0.1 nor"), "{told}");
     assert!(talks(connect(with("one", false), with("elsewhere", false))));
     assert!(talks(connect(with("elsewhere", false), with("two", false))));
 }
@@ -184,13 +184,13 @@ fn who_connects_proves_who_it_is() {
 
     for (from, wanted) in [
         (sasl("wrong", true, true), "the SASL user `zk` is unknown, or the password is wrong"),
-        (sasl("right", false, false), "does not prove who it is"),
-        (Side::default(), "does not prove who it is"),
+        (sasl("right", false, false), "did not authenticate"),
+        (Side::default(), "did not authenticate"),
     ] {
         let (_, accepted) = connect(from, in_force());
         let told = accepted.unwrap_err().to_string();
         assert!(told.contains(wanted), "{told}");
     }
     let (told, _) = connect(sasl("wrong", true, true), in_force());
-    assert!(told.unwrap_err().to_string().contains("does not let `zk` in"));
+    assert!(told.unwrap_err().to_string().contains("rejected the user `zk`"));
 }

@@ -1,4 +1,4 @@
-//! Clients' sockets: what comes from them goes to the core, and what the core has for them goes out.
+//! Client socket I/O: passes incoming bytes to the core, and writes the core's responses.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr};
@@ -17,9 +17,9 @@ use crate::core::{Connection, Core, Phase};
 use crate::four_letter::ServerInfo;
 use crate::watch::ConnectionId;
 
-/// How often a socket is read in a turn.
+/// Maximum number of reads per socket and iteration.
 const READS_A_TURN: usize = 4;
-/// An answer's buffer that is larger than this is given back when it has been sent.
+/// An output buffer larger than this is freed after it has been sent.
 const KEPT_OUT_BYTES: usize = 4096;
 
 impl EventLoop {
@@ -49,14 +49,14 @@ impl EventLoop {
             ("maxCnxns", self.options.max_connections, self.per_listener[usize::from(secure)]),
         ] {
             if limit > 0 && connections >= limit {
-                tracing::warn!(%address, connections, "refused a client: too many connections for {key}={limit}");
+                tracing::warn!(%address, connections, "rejected a client: too many connections for {key}={limit}");
                 return self.replica.core.count_rejected();
             }
         }
         let transport = match &self.options.tls {
             Some(tls) if secure => match TlsSession::new(tls.current()) {
                 Ok(session) => Transport::Tls(Box::new(session)),
-                Err(error) => return tracing::error!(%error, "cannot begin TLS with a client"),
+                Err(error) => return tracing::error!(%error, "cannot start a TLS session with a client"),
             },
             Some(_) if self.options.port_unification => Transport::Undecided(Vec::new()),
             _ => Transport::Plain,
@@ -69,7 +69,7 @@ impl EventLoop {
         let slot = self.free.pop().unwrap_or(self.sockets.len());
         let interest = Interest::READABLE | Interest::WRITABLE;
         if let Err(error) = self.poll.registry().register(&mut stream, Token(FIRST_SOCKET + slot), interest) {
-            tracing::warn!(%error, "cannot wait for a client's packets");
+            tracing::warn!(%error, "cannot register a client's socket for polling");
             self.free.push(slot);
             return;
         }
@@ -314,14 +314,14 @@ fn tell_of_oversized(connection: Option<&Connection>, bytes: usize, limit_bytes:
             client = %connection.address(),
             bytes,
             limit_bytes = MAX_FIRST_PACKET_BYTES,
-            "refused a client: its first packet is too long to ask for a session"
+            "rejected a client: its first packet is too long for a connect request"
         ),
         Some(connection) => tracing::warn!(
             client = %connection.address(),
             session = format_args!("0x{:x}", connection.session_id),
             bytes,
             limit_bytes,
-            "refused a request: it is longer than jute.maxbuffer"
+            "rejected a request: it is longer than jute.maxbuffer"
         ),
         None => {}
     }

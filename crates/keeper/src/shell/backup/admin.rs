@@ -1,4 +1,5 @@
-//! A server's AdminServer, over HTTP or HTTPS: `snapshot` and `restore`, as servers of ZooKeeper 3.9 have them as well.
+//! A client for the AdminServer's `snapshot` and `restore` commands, over HTTP or HTTPS. It also works with
+//! Apache ZooKeeper 3.9.
 
 use std::fmt;
 use std::io::{ErrorKind, Read};
@@ -15,16 +16,17 @@ use crate::config::TlsSettings;
 use crate::storage::Recovered;
 use crate::storage::snapshot::{self, Compression};
 
-/// `admin.serverPort` unless it is configured.
+/// The default of `admin.serverPort`.
 const DEFAULT_PORT: u16 = 8080;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A server writes its snapshot before it answers, and reads all that is restored.
+/// The response timeout. A server writes its whole snapshot, or reads the whole restored one, before it
+/// responds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1800);
-/// What to do where plain HTTP is not understood.
-const BY_HTTPS: &str = "if it speaks HTTPS, name it with --admin https://HOST:PORT";
+/// The hint for a server that does not understand plain HTTP.
+const BY_HTTPS: &str = "if it uses HTTPS, specify it as --admin https://HOST:PORT";
 const MAX_TEXT_BYTES: usize = 64 << 10;
 
-/// A running server, as its AdminServer shows it.
+/// A client for a running server's AdminServer.
 pub(super) struct Admin {
     client: Client,
     /// What the commands' addresses begin with, for each server that may be asked.
@@ -66,7 +68,7 @@ impl Admin {
                 }
                 _ => {
                     return Err(Problem::Usage(
-                        "--auth needs scheme:proof, such as digest:user:password".to_owned(),
+                        "--auth needs scheme:credentials, such as digest:user:password".to_owned(),
                     ));
                 }
             },
@@ -94,7 +96,7 @@ impl Admin {
             let bytes = header("snapshot_size").and_then(|text| text.parse().ok());
             let (Some(zxid), Some(bytes)) = (zxid, bytes) else {
                 return Err(Problem::Other(format!(
-                    "{url} did not answer with a snapshot: is it an AdminServer?"
+                    "{url} did not respond with a snapshot; is it an AdminServer?"
                 )));
             };
             return Ok((zxid, Whole { stream, left: bytes }));
@@ -115,8 +117,9 @@ impl Admin {
         let url = self.urls.first().map_or("", String::as_str);
         if let Some(part) = self.part_in_ensemble(url) {
             return Err(Problem::Other(format!(
-                "{url} is a {part} in an ensemble, and the others would keep what they have: stop all members, and restore the \
-                 backup into the empty directories of each, with --data-dir"
+                "{url} is a {part} in an ensemble, and the other members would keep their data: stop \
+                 all members, and restore the backup into the empty directories of each, with \
+                 --data-dir"
             )));
         }
         let url = format!("{url}/restore");
@@ -134,7 +137,7 @@ impl Admin {
             scope.spawn(move || snapshot::write_to(out, &frozen, &sessions, Compression::None));
             let (head, body) = self.client.open(request).map_err(|error| {
                 Problem::Other(format!(
-                    "{url} has not answered: {}; look whether it has the old znodes or the new ones",
+                    "{url} did not respond: {}; check whether it has the old or the restored znodes",
                     error.reason
                 ))
             })?;
@@ -166,7 +169,7 @@ fn urls(address: Option<&str>, servers: &str) -> Vec<String> {
 
 /// A request that cannot be made.
 fn unasked(url: &str, error: &dyn fmt::Display) -> Problem {
-    Problem::Usage(format!("cannot ask {url}: {error}"))
+    Problem::Usage(format!("cannot send a request to {url}: {error}"))
 }
 
 /// Why there is no answer, and what may help.
@@ -174,7 +177,8 @@ fn unanswered(url: &str, error: &Unanswered) -> String {
     let text = error.reason.to_string();
     let help = match error.reason.kind() {
         _ if url.starts_with("https:") && text.contains("certificate") => {
-            "; zookeeper.ssl.trustStore.location names whom to trust, in the file of -client-configuration"
+            "; set the trusted CAs with zookeeper.ssl.trustStore.location, in the \
+             -client-configuration file"
         }
         // Somebody is there, but does not answer by HTTP.
         kind if url.starts_with("http:") && error.is_sent && kind != ErrorKind::TimedOut => {
@@ -182,7 +186,7 @@ fn unanswered(url: &str, error: &Unanswered) -> String {
         }
         _ => "",
     };
-    format!("cannot ask {url}: {text}{help}")
+    format!("cannot send a request to {url}: {text}{help}")
 }
 
 /// The answer's body, unless it is a refusal.
@@ -199,18 +203,21 @@ fn refused(url: &str, head: &Parts, body: Reader) -> Result<Reader, Problem> {
     let help = match status {
         StatusCode::BAD_REQUEST if url.starts_with("http:") => BY_HTTPS,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            "--auth SCHEME:PROOF names such a user: digest:super:PASSWORD, sasl:USER:PASSWORD, x509:-"
+            "authenticate with --auth SCHEME:PROOF: digest:super:PASSWORD, sasl:USER:PASSWORD or x509:-"
         }
-        StatusCode::TOO_MANY_REQUESTS => "it was asked a short while ago: try again in some minutes",
+        StatusCode::TOO_MANY_REQUESTS => "the command is rate-limited; retry in a few minutes",
         StatusCode::SERVICE_UNAVAILABLE => {
             "see admin.snapshot.enabled and admin.restore.enabled in its configuration"
         }
-        _ => "its log may say more",
+        _ => "see the server's log for details",
     };
-    Err(Problem::Other(format!("{url} has refused, with status {}: {error}; {help}", status.as_u16())))
+    Err(Problem::Other(format!(
+        "{url} rejected the request with status {}: {error}; {help}",
+        status.as_u16()
+    )))
 }
 
-/// A stream that fails if it ends before its length.
+/// A reader that fails if the stream ends before its declared length.
 struct Whole<R> {
     stream: R,
     left: u64,

@@ -1,4 +1,5 @@
-//! `backup` and `restore`: from and to a running server through its AdminServer, or a server's files.
+//! The shell's `backup` and `restore` commands, which work either through a running server's AdminServer or
+//! on a server's files.
 
 mod admin;
 #[cfg(test)]
@@ -24,7 +25,7 @@ impl From<BackupError> for Problem {
     }
 }
 
-/// Where a state comes from or goes to.
+/// The source of a backup or the target of a restore: a running server, or its directories.
 enum Place<'a> {
     Server(Option<&'a str>),
     Directories(&'a Path, Option<&'a Path>),
@@ -35,9 +36,9 @@ impl<'a> Place<'a> {
         let path = |name| arguments.value(name).map(Path::new);
         match (path("data-dir"), path("data-log-dir")) {
             (Some(_), _) if arguments.has("admin") || arguments.has("auth") => {
-                Err(Problem::Usage("--data-dir does not go with --admin and --auth".to_owned()))
+                Err(Problem::Usage("--data-dir cannot be combined with --admin and --auth".to_owned()))
             }
-            (None, Some(_)) => Err(Problem::Usage("--data-log-dir goes with --data-dir only".to_owned())),
+            (None, Some(_)) => Err(Problem::Usage("--data-log-dir requires --data-dir".to_owned())),
             (Some(data_dir), data_log_dir) => Ok(Place::Directories(data_dir, data_log_dir)),
             (None, None) => Ok(Place::Server(arguments.value("admin"))),
         }
@@ -68,7 +69,8 @@ pub(super) fn backup(context: &mut Context, arguments: &Arguments) -> Result<(),
     if mismatches > 0 {
         writeln!(
             context.err,
-            "warning: {mismatches} digests in the server's log are not those of its znodes: compare them with what their users expect"
+            "warning: {mismatches} digests in the server's log do not match its znodes; verify the \
+             znodes against what their applications expect"
         )?;
     }
     Ok(())
@@ -79,14 +81,15 @@ pub(super) fn restore(context: &mut Context, arguments: &Arguments) -> Result<()
     let place = Place::of(arguments)?;
     if let Place::Server(None) = place {
         return Err(Problem::Usage(
-            "--admin or --data-dir is wanted: it says what is to be replaced".to_owned(),
+            "--admin or --data-dir is required, to specify where to restore".to_owned(),
         ));
     }
     let moment = match arguments.value("to") {
         None => Moment::End,
         Some(text) => moment(text).ok_or_else(|| {
             Problem::Usage(format!(
-                "--to needs a transaction, such as 0x1f, or a time in UTC, such as 2026-12-24T18:00:00Z, not `{text}`"
+                "--to needs a zxid, such as 0x1f, or a time in UTC, such as 2026-12-24T18:00:00Z, \
+                 not `{text}`"
             ))
         })?,
     };

@@ -1,4 +1,4 @@
-//! The two commands, with a server that runs.
+//! Tests `backup` and `restore` against a running server.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -108,7 +108,7 @@ fn a_running_server_goes_back_to_what_was_backed_up() {
 
         // Whoever has no permission is told how to get it.
         let error = run(&format!("restore --admin {admin} --auth digest {backup}")).unwrap_err();
-        assert!(error.contains("scheme:proof"), "{error}");
+        assert!(error.contains("scheme:credentials"), "{error}");
         let error = run(&format!("restore --admin {admin} --auth none:x {backup}")).unwrap_err();
         assert!(error.contains("status 401") && error.contains("--auth"), "{error}");
         assert_eq!(names(&mut client), ["a", "b"]);
@@ -174,8 +174,8 @@ fn any_state_comes_back_from_files() {
         assert!(error.contains("is not empty"), "{error}");
     }
     for (to, expected) in [
-        ("0x5", "from transaction 0x0 to 0x4"),
-        ("2001-01-01T00:00", "it has those from 20"),
+        ("0x5", "covers transactions 0x0 to 0x4"),
+        ("2001-01-01T00:00", "it covers the time from 20"),
         ("now", "2026-"),
     ] {
         let error =

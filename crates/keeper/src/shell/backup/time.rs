@@ -1,4 +1,4 @@
-//! Times as operators write them.
+//! Parses the UTC timestamps that `restore --to` accepts.
 
 /// `2026-12-24T18:00:00Z`, in ms since 1970. Seconds, their fraction and `Z` may be left out, and a space may be written for `T`; it is UTC
 /// in any case.
