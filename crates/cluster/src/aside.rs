@@ -1,7 +1,9 @@
-//! Planning on threads of its own: whatever a job's text does to its planner, the process that plans it goes on.
+//! Runs the planner on dedicated threads, so that the process survives whatever a job's text does to the
+//! planner.
 //!
-//! Invariant: who asks gets an answer in time, and few threads are left behind. A panic is an answer. What a planner needs of stack and
-//! memory it bounds itself, since only it knows what a text will grow to. It sees passwords as they are; who asks has them sealed.
+//! Invariant: the caller gets a result within a timeout, and the number of abandoned threads is bounded. A
+//! panic becomes an error. The planner bounds its own stack and memory use, because only it knows how far a
+//! text expands. The planner sees decrypted passwords; the caller sees only encrypted (sealed) ones.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -21,13 +23,13 @@ use crate::sealed;
 
 const STACK_BYTES: usize = 16 << 20;
 
-/// Ordinary jobs take milliseconds.
+/// Timeout for planning one job. Ordinary jobs take milliseconds.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Plans that nobody waits for any more; threads cannot be ended from outside.
+/// Maximum number of timed-out planning threads that still run. Threads cannot be killed.
 const MAX_LEFT_BEHIND: usize = 4;
 
-/// A planner that cannot take its caller along.
+/// Wraps a planner so that its panics and hangs do not affect the caller.
 pub(crate) struct Aside {
     planner: Arc<dyn Planner>,
     patience: Duration,
@@ -50,7 +52,8 @@ impl Aside {
         let later = |reason: String| PlanError { reason, may_pass: true };
         if self.left_behind.load(Ordering::Relaxed) >= MAX_LEFT_BEHIND {
             let busy = format!(
-                "{MAX_LEFT_BEHIND} jobs that take too long to plan are still being planned; try again later"
+                "{MAX_LEFT_BEHIND} jobs that exceeded the planning timeout are still being planned; \
+                 try again later"
             );
             return Err(later(busy));
         }
@@ -64,16 +67,16 @@ impl Aside {
             }
         };
         let thread = std::thread::Builder::new().name("job-planner".into()).stack_size(STACK_BYTES);
-        thread.spawn(run).map_err(|e| later(format!("the system gives no thread to plan on: {e}")))?;
+        thread.spawn(run).map_err(|e| later(format!("cannot start a planner thread: {e}")))?;
         match answered.recv_timeout(self.patience) {
             Ok(Ok(done)) => Ok(done),
-            Ok(Err(panic)) => Err(format!("its planner has panicked: {}", message(&*panic)).into()),
-            Err(RecvTimeoutError::Disconnected) => Err("its planner has ended without an answer".into()),
+            Ok(Err(panic)) => Err(format!("the planner panicked: {}", message(&*panic)).into()),
+            Err(RecvTimeoutError::Disconnected) => Err("the planner exited without a result".into()),
             Err(RecvTimeoutError::Timeout) => {
                 // Counted before the channel closes, which is what lets the thread count itself out.
                 self.left_behind.fetch_add(1, Ordering::Relaxed);
                 let seconds = self.patience.as_secs();
-                Err(later(format!("planning it takes more than {seconds} seconds, which is the limit")))
+                Err(later(format!("planning exceeded the limit of {seconds} seconds")))
             }
         }
     }
@@ -102,7 +105,7 @@ impl Planner for Aside {
         // It was planned, so that it can be opened.
         let (spec, name) = (sealed::open_job(spec).unwrap_or_else(|_| spec.clone()), spec.name.clone());
         self.run(move |planner| planner.follow(&spec, job, notes)).unwrap_or_else(|error| {
-            tracing::error!(job = name, "the job's configuration documents are not followed: {error}");
+            tracing::error!(job = name, "cannot watch the job's configuration documents: {error}");
             None
         })
     }
@@ -143,11 +146,11 @@ mod tests {
             let error = planned.err().expect("there is no plan");
             (error.reason, error.may_pass)
         };
-        assert_eq!(plan(&aside, "panic"), ("its planner has panicked: at the disco".into(), false));
+        assert_eq!(plan(&aside, "panic"), ("the planner panicked: at the disco".into(), false));
         aside.patience = Duration::from_millis(10);
         for _ in 0..MAX_LEFT_BEHIND {
             let (reason, may_pass) = plan(&aside, "wait");
-            assert!(reason.contains("which is the limit") && may_pass, "{reason}");
+            assert!(reason.contains("exceeded the limit") && may_pass, "{reason}");
         }
         assert!(plan(&aside, "other").0.contains("still being planned"));
         aside.patience = PATIENCE;

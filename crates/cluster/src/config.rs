@@ -1,5 +1,5 @@
-//! The configuration keys of a cluster's processes, and what they say. Names and meanings are Flink's where it has them. `security`: those of TLS
-//! and of logins.
+//! The configuration keys of JobManagers and TaskManagers, and typed access to their values. Names and
+//! meanings follow Flink where it has the key. TLS and authentication keys are in `security`.
 
 mod security;
 
@@ -29,7 +29,8 @@ const WITH_APPLICATION: &str = "execution.shutdown-on-application-finish";
 
 const STABILIZATION: &str = "jobmanager.adaptive-scheduler.executing.resource-stabilization-timeout";
 
-/// Whether there is a ZooKeeper that others know. Unlike Flink's, a cluster has one unless this says NONE.
+/// The key that selects whether the cluster uses a shared ZooKeeper. Unlike in Flink, it does unless the
+/// value is NONE.
 pub const HA_TYPE: &str = "high-availability.type";
 
 const PORT: Kind = Kind::Integer(0, 65_535);
@@ -42,7 +43,7 @@ pub fn is_of_processes(key: &str) -> bool {
     KEYS.iter().copied().flatten().any(|setting| setting.is(key))
 }
 
-/// Those that are not about security.
+/// The settings that are not about security.
 pub const PROCESSES: &[Setting] = &[
     setting(
         HA_TYPE,
@@ -58,14 +59,15 @@ pub const PROCESSES: &[Setting] = &[
         "",
         "checkpoint directory, if `execution.checkpointing.dir` is not set. `standalone` uses its data directory",
     ),
-    setting("jobmanager.rpc.address", Kind::Text, "localhost", "the host at which others reach a JobManager"),
-    setting("jobmanager.rpc.port", PORT, "6123", "the port at which others reach a JobManager"),
+    setting("jobmanager.rpc.address", Kind::Text, "localhost", "the host name that other processes use to reach a JobManager"),
+    setting("jobmanager.rpc.port", PORT, "6123", "the JobManager's RPC port"),
     setting("jobmanager.bind-host", Kind::Text, "127.0.0.1", "the address on which a JobManager listens"),
     setting(
         "rest.address",
         Kind::Text,
         "",
-        "where clients reach the REST API. If a quorum is set, clients ask ZooKeeper for the leader instead",
+        "the address at which clients reach the REST API. If a quorum is set, clients look up the \
+         leader in ZooKeeper instead",
     )
     .otherwise("`jobmanager.rpc.address`"),
     setting("rest.port", PORT, "8081", "the port of the REST API"),
@@ -74,18 +76,20 @@ pub const PROCESSES: &[Setting] = &[
         "rest.bind-port",
         Kind::Checked(|ports| parse_ports(ports).map(drop)),
         "",
-        "the port on which it listens. Of several, such as `8080-8090`, it takes the first free one",
+        "the port on which the REST API listens. With a range such as `8080-8090`, the first free \
+         port is used",
     )
     .otherwise("`rest.port`"),
-    setting("sql-gateway.session.max-num", Kind::Integer(0, 1_000_000), "1000", "sessions of the [SQL Gateway](gateway.md) that a JobManager has at once; 0: it has none"),
-    setting("sql-gateway.session.idle-timeout", Kind::Duration, "10 min", "such a session ends when its client has not been heard of for so long; 0: never"),
-    setting("sql.postgres.port", PORT, "", "the port at which a JobManager speaks [PostgreSQL's protocol](postgres.md); 0: a free one").otherwise("none"),
-    setting("sql.postgres.bind-address", Kind::Text, "", "the address on which it does; without logins, only one of this machine's loopback")
-        .otherwise("`rest.bind-address` with logins, 127.0.0.1 without"),
-    setting("sql.postgres.max-connections", Kind::Integer(1, 100_000), "1024", "clients that it has at once"),
-    setting("sql.postgres.max-queries", Kind::Integer(1, 10_000), "32", "queries that it runs for them at once, besides lookups by key; others wait"),
-    setting("taskmanager.host", Kind::Text, "localhost", "the host at which others reach a TaskManager"),
-    setting("taskmanager.data.port", PORT, "0", "the port at which others reach a TaskManager; 0: a free one"),
+    setting("sql-gateway.session.max-num", Kind::Integer(0, 1_000_000), "1000", "maximum number of [SQL Gateway](gateway.md) sessions per JobManager; 0 allows none"),
+    setting("sql-gateway.session.idle-timeout", Kind::Duration, "10 min", "a SQL Gateway session is closed after it has been idle this long; 0: never"),
+    setting("sql.postgres.port", PORT, "", "the port on which a JobManager serves the [PostgreSQL protocol](postgres.md); 0: any free port").otherwise("none"),
+    setting("sql.postgres.bind-address", Kind::Text, "", "the address on which the PostgreSQL protocol is served; without authentication it must be a \
+     loopback address")
+        .otherwise("`rest.bind-address` with authentication, 127.0.0.1 without"),
+    setting("sql.postgres.max-connections", Kind::Integer(1, 100_000), "1024", "maximum number of concurrent PostgreSQL connections"),
+    setting("sql.postgres.max-queries", Kind::Integer(1, 10_000), "32", "maximum number of concurrent PostgreSQL queries, not counting key lookups; further queries wait"),
+    setting("taskmanager.host", Kind::Text, "localhost", "the host name that other processes use to reach a TaskManager"),
+    setting("taskmanager.data.port", PORT, "0", "the TaskManager's data exchange port; 0: any free port"),
     setting("taskmanager.bind-host", Kind::Text, "127.0.0.1", "the address on which a TaskManager listens"),
     setting(
         "taskmanager.numberOfTaskSlots",
@@ -93,10 +97,10 @@ pub const PROCESSES: &[Setting] = &[
         "",
         "a job needs as many slots as its highest parallelism",
     )
-    .otherwise("the machine's cores"),
-    setting("taskmanager.resource-id", Kind::Text, "", "the first part of a TaskManager's id").otherwise("`taskmanager`"),
-    setting("heartbeat.interval", Kind::Duration, "1 s", "how often processes tell each other that they live"),
-    setting("heartbeat.timeout", Kind::Duration, "10 s", "a process that is silent for so long is given up"),
+    .otherwise("the number of CPU cores"),
+    setting("taskmanager.resource-id", Kind::Text, "", "the prefix of a TaskManager's id").otherwise("`taskmanager`"),
+    setting("heartbeat.interval", Kind::Duration, "1 s", "the interval between heartbeats"),
+    setting("heartbeat.timeout", Kind::Duration, "10 s", "a process that sends nothing for this long is considered lost"),
     setting(
         STABILIZATION,
         Kind::Duration,
@@ -113,33 +117,35 @@ pub const PROCESSES: &[Setting] = &[
         "streamkeeper.data-plane-grace",
         Kind::Duration,
         "60 s",
-        "how long sources run on without a leader and without ZooKeeper",
+        "how long sources keep running without both a leader and ZooKeeper",
     ),
     setting(
         "env.log.dir",
         Kind::Text,
         "",
-        "log files and the journal of events ([reference.md](reference.md#logs)); `none`: no files",
+        "directory for log files and the event journal ([reference.md](reference.md#logs)); `none`: \
+         no files",
     )
-    .otherwise("`streamkeeper-log`; of `standalone`: `log` in its data directory"),
-    setting("env.log.max-file-bytes", Kind::Integer(1_024, 1 << 40), "10485760", "size of a log file"),
-    setting("env.log.max", Kind::Integer(0, 1_000), "10", "how many older log files stay"),
+    .otherwise("`streamkeeper-log`; for `standalone`, `log` in its data directory"),
+    setting("env.log.max-file-bytes", Kind::Integer(1_024, 1 << 40), "10485760", "maximum size of a log file"),
+    setting("env.log.max", Kind::Integer(0, 1_000), "10", "how many rotated log files are retained"),
     setting("env.log.format", Kind::OneOf(&["text", "json"]), "text", "`json`: one object per line"),
     setting(
         "jobmanager.event-journal.max-bytes",
         Kind::Integer(2_048, 1 << 40),
         "16777216",
-        "disk space of the journal of events",
+        "maximum disk space of the event journal",
     ),
     setting(
         WITH_APPLICATION,
         Kind::Boolean,
         "true",
-        "the processes of a [compiled program](cluster.md#compiled-programs) end when its job has",
+        "whether the processes of a [compiled program](cluster.md#compiled-programs) exit when its \
+         job ends",
     ),
 ];
 
-/// What the configuration says of a cluster's processes.
+/// Typed access to the configuration of a cluster's processes.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig(Config);
 
@@ -338,7 +344,8 @@ pub fn zookeeper(config: &Config, quorum: &str) -> Result<Options> {
     }
     if is_creator && digest.is_none() && security.sasl.is_none() && !has_certificate {
         let reason = format!(
-            "{ZOOKEEPER_ACL} is `creator`, which needs one; name an environment variable or a file with user:password, as env:NAME or file:PATH"
+            "{ZOOKEEPER_ACL} is `creator`, which requires credentials; specify an environment \
+             variable or a file that contains user:password, as env:NAME or file:PATH"
         );
         return Err(Error::Login { key: ZOOKEEPER_DIGEST, reason });
     }
@@ -366,20 +373,19 @@ pub fn sasl(config: &Config) -> Result<Option<ZooKeeperLogin>> {
 fn login(key: &'static str, place: &str) -> Result<(String, String)> {
     let fail = |reason: String| Error::Login { key, reason };
     let secret =
-        Secret::from_reference(place).ok_or_else(|| fail("it is neither env:NAME nor file:PATH".into()))?;
+        Secret::from_reference(place).ok_or_else(|| fail("expected env:NAME or file:PATH".into()))?;
     let plain = secret.resolve(None).map_err(|error| fail(error.to_string()))?;
     match plain.expose().split_once(':') {
         Some((user, password)) if !user.is_empty() && !password.is_empty() => {
             Ok((user.into(), password.into()))
         }
-        _ => Err(fail(format!("{place} does not hold user:password"))),
+        _ => Err(fail(format!("{place} does not contain user:password"))),
     }
 }
 
 /// Flink's text form of several ports: `8081`, `8080-8090`, and both with commas between them.
 fn parse_ports(text: &str) -> std::result::Result<Vec<RangeInclusive<u16>>, String> {
-    let fail =
-        || "it must be a port, a range such as 8080-8090, or several with commas between them".to_owned();
+    let fail = || "expected a port, a range such as 8080-8090, or a comma-separated list of them".to_owned();
     let port = |text: &str| text.trim().parse::<u16>().map_err(|_| fail());
     let ports = text.split(',').map(|part| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -432,7 +438,7 @@ mod tests {
         assert_eq!(options(&[]).expect("valid").access, Access::Open);
         // Another login follows from what all hosts know.
         let shared = options(&[(HOSTS_SECRET, &place)]);
-        assert!(shared.is_err_and(|error| error.to_string().contains("less than 16 characters")));
+        assert!(shared.is_err_and(|error| error.to_string().contains("fewer than 16 characters")));
         std::fs::write(&file, "a secret of all hosts\n").expect("written");
         let shared = options(&[(HOSTS_SECRET, &place)]).expect("valid");
         assert!(
@@ -443,7 +449,7 @@ mod tests {
         assert!(refused(&[(ZOOKEEPER_ACL, "creator")]).contains("env:NAME or file:PATH"));
         std::fs::write(&file, "hunter2").expect("written");
         let malformed = refused(&[(ZOOKEEPER_DIGEST, &place)]);
-        assert!(malformed.contains("does not hold user:password") && !malformed.contains("hunter2"));
+        assert!(malformed.contains("does not contain user:password") && !malformed.contains("hunter2"));
     }
 
     #[test]

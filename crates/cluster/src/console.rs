@@ -1,8 +1,8 @@
-//! What the command line does by itself, for clients that cannot, such as the web page: above all to plan SQL. This crate leaves it to whoever
-//! knows how.
+//! Traits for server-side SQL planning, for clients without a planner of their own, such as the web UI. The
+//! CLI plans locally instead. The implementation is supplied from outside this crate.
 //!
-//! Invariant: nothing is changed by planning. Who has a plan submits its jobs, and changes the catalog, by the paths that the command line
-//! uses as well.
+//! Invariant: planning has no side effects. The client submits the planned jobs and catalog changes through
+//! the same REST endpoints as the CLI.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use streamkeeper_coordination::catalog::{Catalog, Change};
 use streamkeeper_coordination::jobs::JobSpec;
 
-/// What a script comes to.
+/// The result of planning a script.
 #[derive(Debug, Default, Serialize)]
 pub struct Script {
     /// In the order of its statements.
@@ -24,7 +24,7 @@ pub struct Script {
     pub notes: Vec<String>,
 }
 
-/// What a statement comes to.
+/// The result of planning one statement of a script.
 #[derive(Debug, Serialize)]
 #[serde(tag = "what", rename_all = "lowercase")]
 pub enum Step {
@@ -68,7 +68,7 @@ pub struct Column {
     pub data_type: String,
 }
 
-/// Why a script is refused.
+/// Why a script was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ScriptError {
@@ -78,14 +78,14 @@ pub struct ScriptError {
     pub place: Option<[u64; 4]>,
 }
 
-/// A text for each column, or `None` for NULL. That of a query begins with its kind, such as `+I`.
+/// One string per column, or `None` for NULL. A query's row starts with its row kind, such as `+I`.
 pub type Row = Vec<Option<String>>;
 
 /// Configuration keys and their values.
 pub type Settings = BTreeMap<String, String>;
 
-/// Statements one after the other, for a client that stays: what they set, and its temporary tables, are kept. The cluster's tables are not: each
-/// statement sees them as they are.
+/// A SQL session that executes statements one at a time. It retains its settings and temporary tables. It
+/// does not cache the cluster's tables: each statement sees the current catalog.
 pub trait Session: Send {
     /// Plans one statement, with settings that hold for it alone. Gives what is to be done, and what it changes of the catalog.
     ///
@@ -105,7 +105,7 @@ pub trait Session: Send {
     fn complete(&mut self, text: &str, position: usize, catalog: &Catalog) -> Vec<String>;
 }
 
-/// Why a statement of a session is refused.
+/// Why a session's statement was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatementError {
     /// What is wrong.
@@ -122,7 +122,7 @@ impl From<String> for StatementError {
     }
 }
 
-/// What a statement of a session comes to.
+/// The result of executing one statement in a session.
 pub enum Outcome {
     /// There is no more to it.
     Done,
@@ -161,7 +161,7 @@ pub enum Outcome {
     },
 }
 
-/// How values stand in a page of rows.
+/// How values are encoded in a page of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RowFormat {
@@ -171,7 +171,7 @@ pub enum RowFormat {
     PlainText,
 }
 
-/// The rows of a query as Flink's SQL Gateway has them in JSON.
+/// Serializes a query's rows as JSON, in the format of Flink's SQL Gateway.
 pub trait Rows: Send {
     /// Names and types.
     fn columns(&self) -> &Value;
@@ -189,7 +189,7 @@ pub trait Rows: Send {
     ) -> Result<u64, String>;
 }
 
-/// Does it in the process of a JobManager.
+/// Plans scripts and opens SQL sessions inside a JobManager's process.
 pub trait Console: Debug + Send + Sync {
     /// Plans a script for a cluster with this catalog.
     ///

@@ -1,6 +1,7 @@
-//! Changes of configuration documents, as the REST API takes them, and `streamkeeper config` where it writes to ZooKeeper itself.
+//! Updates of configuration documents, shared by the REST API and by `streamkeeper config` when it writes to
+//! ZooKeeper directly.
 //!
-//! Invariant: settings of alerts that cannot be read are not written.
+//! Invariant: invalid alert settings are never written.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use streamkeeper_zookeeper::block_on;
 
 use crate::alerts::settings::Settings;
 
-/// What somebody wants of a document. Null is not the same as left out.
+/// A requested update of a document. A null field differs from an omitted one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Change {
@@ -54,7 +55,8 @@ pub fn write(store: &ConfigStore, scope: &Scope, change: Change, author: String)
     let edit = if let Some(revision) = rollback_to {
         if data.is_some() || schema.is_some() {
             return Err(refused(
-                "a rollback takes content and schema of the old revision, and no others".into(),
+                "a rollback restores the content and schema of the old revision; do not specify either"
+                    .into(),
             ));
         }
         let old = block_on(store.revision(scope, revision))?;

@@ -1,16 +1,16 @@
-//! What can go wrong in a cluster.
+//! The error type of this crate.
 
 use std::io;
 use std::path::PathBuf;
 
-/// This crate's result.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Why a process of a cluster could not do what it was asked.
+/// An error of a JobManager or TaskManager.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A port cannot be opened.
-    #[error("{key}: {address} cannot be listened at: {reason}")]
+    #[error("{key}: cannot listen on {address}: {reason}")]
     Bind {
         /// The configuration key that says where.
         key: &'static str,
@@ -20,7 +20,7 @@ pub enum Error {
         reason: io::Error,
     },
     /// A thread cannot be started.
-    #[error("the system gives no thread: {0}")]
+    #[error("cannot start a thread: {0}")]
     Thread(io::Error),
     /// What is kept in ZooKeeper.
     #[error(transparent)]
@@ -34,7 +34,7 @@ pub enum Error {
         reason: String,
     },
     /// A job is to be run again, and has not ended.
-    #[error("job {0} has not ended, so it cannot be run again")]
+    #[error("job {0} has not ended, so it cannot be rerun")]
     StillRuns(crate::JobId),
     /// A table or view that must not be written to the catalog.
     #[error("{object} is not valid: {reason}")]
@@ -53,7 +53,7 @@ pub enum Error {
         reason: String,
     },
     /// ZooKeeper has not told what is in the catalog.
-    #[error("the catalog is not known yet: ZooKeeper has not answered; try again")]
+    #[error("the catalog is not loaded yet: ZooKeeper has not responded; try again")]
     CatalogUnknown,
     /// A checkpoint directory cannot be looked through.
     #[error("checkpoint directory {}: {reason}", directory.display())]
@@ -74,16 +74,16 @@ pub enum Error {
         source: io::Error,
     },
     /// Keys or certificates do not do.
-    #[error("TLS between the cluster's processes: {0}")]
+    #[error("cannot configure TLS between the cluster's processes: {0}")]
     Tls(streamkeeper_tls::Error),
     /// Keys or certificates of the REST API do not do.
-    #[error("TLS of the REST API: {0}")]
+    #[error("cannot configure TLS for the REST API: {0}")]
     RestTls(streamkeeper_tls::Error),
     /// How to log in at the REST API is not known, or cannot be read.
-    #[error("the login for the REST API (security.rest.login): {0}")]
+    #[error("invalid REST API credentials (security.rest.login): {0}")]
     RestLogin(String),
     /// The audit log cannot be had.
-    #[error("the audit log {}: {reason}; security.rest.audit-log says where it is", path.display())]
+    #[error("cannot open the audit log {}: {reason}; security.rest.audit-log sets its path", path.display())]
     AuditLog {
         /// The file.
         path: PathBuf,
@@ -91,10 +91,10 @@ pub enum Error {
         reason: io::Error,
     },
     /// The REST API cannot be served.
-    #[error("the REST API cannot be served: {0}")]
+    #[error("cannot serve the REST API: {0}")]
     Rest(io::Error),
     /// The file of events cannot be had.
-    #[error("the journal of events {}: {reason}; env.log.dir says where it is", path.display())]
+    #[error("cannot open the event journal {}: {reason}; env.log.dir sets its directory", path.display())]
     Journal {
         /// The file.
         path: PathBuf,
@@ -103,7 +103,8 @@ pub enum Error {
     },
     /// The configuration names no ZooKeeper.
     #[error(
-        "no ZooKeeper is given: set high-availability.zookeeper.quorum to host:port,host:port, in streamkeeper.yaml or by --set"
+        "no ZooKeeper is configured: set high-availability.zookeeper.quorum to host:port,host:port, \
+         in streamkeeper.yaml or with --set"
     )]
     NoZooKeeper,
     /// A cluster of several processes cannot be without ZooKeeper.
@@ -112,7 +113,7 @@ pub enum Error {
     )]
     WithoutZooKeeper,
     /// How to log in to ZooKeeper is not known, or cannot be read.
-    #[error("the login for ZooKeeper ({key}): {reason}")]
+    #[error("invalid ZooKeeper credentials ({key}): {reason}")]
     Login {
         /// The key that says it.
         key: &'static str,
@@ -120,10 +121,10 @@ pub enum Error {
         reason: String,
     },
     /// The settings of ZooKeeper's clients do not do.
-    #[error("the way to ZooKeeper cannot be secured as configured: {0}")]
+    #[error("cannot secure the ZooKeeper connection as configured: {0}")]
     ZooKeeperClient(String),
     /// The secret that all hosts have cannot be read.
-    #[error("the secret of all hosts (security.hosts.secret): {0}")]
+    #[error("invalid shared secret (security.hosts.secret): {0}")]
     HostsSecret(String),
     /// A key is needed because of another one.
     #[error("{0} is true: set {1} as well")]

@@ -1,11 +1,11 @@
-//! Names a job: Flink's 32 hexadecimal digits.
+//! Job ids, in Flink's format of 32 hexadecimal digits.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Names a job, for ever: an id is not used again.
+/// The id of a job. Ids are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct JobId(pub [u8; 16]);
 
@@ -29,7 +29,7 @@ impl FromStr for JobId {
     fn from_str(text: &str) -> Result<Self, String> {
         let digits = text.as_bytes();
         if digits.len() != 32 || !digits.iter().all(u8::is_ascii_hexdigit) {
-            return Err(format!("`{text}` is no job id: 32 hexadecimal digits"));
+            return Err(format!("`{text}` is not a job id: expected 32 hexadecimal digits"));
         }
         let mut id = [0; 16];
         for (byte, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {

@@ -1,7 +1,7 @@
-//! The key by which processes of a cluster know one another: it is in the cluster's part of ZooKeeper, where no request and no stranger can
-//! read it once that part is closed.
+//! The shared HMAC key with which a cluster's processes authenticate each other. It is stored in the
+//! cluster's znodes. Once those are protected by ACLs, neither REST requests nor outsiders can read it.
 //!
-//! Invariant: a key that was had once counts until there is another one, also while ZooKeeper is away.
+//! Invariant: a loaded key stays valid until it is replaced, even while ZooKeeper is unavailable.
 
 use std::time::{Duration, Instant};
 
@@ -14,16 +14,16 @@ use tokio::time::timeout;
 
 const KEY_BYTES: usize = 32;
 
-/// How long ZooKeeper may take: others wait for it.
+/// Timeout for reading the key from ZooKeeper. Other requests wait meanwhile.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Time between two looks for a key that could not be had.
+/// Delay between attempts to load a missing key.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Time between two looks for another key, since what somebody has shown did not fit: he may have made it up.
+/// Minimum time between reloads of the key after a signature mismatch, since the signature may be forged.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// The key, which is looked for once somebody needs it.
+/// The cluster's key, loaded on first use.
 pub(crate) struct ClusterKey {
     cluster: Cluster,
     known: Mutex<Known>,
@@ -49,11 +49,16 @@ impl ClusterKey {
         let pause = if known.key.is_some() { PAUSE } else { RETRY };
         let is_due = known.looked.is_none_or(|looked| looked.elapsed() > pause);
         if is_due && (known.key.is_none() || known.doubted.is_some()) {
-            match timeout(PATIENCE, self.look(true)).await.unwrap_or_else(|_| Err("ZooKeeper is slow".into()))
+            match timeout(PATIENCE, self.look(true))
+                .await
+                .unwrap_or_else(|_| Err("the ZooKeeper request timed out".into()))
             {
                 Ok(key) => known.key = key,
                 Err(error) => {
-                    tracing::warn!("processes of this cluster may not know one another: {error}")
+                    tracing::warn!(
+                        "cannot load the cluster key, so processes may fail to authenticate each other: \
+                     {error}"
+                    )
                 }
             }
             (known.looked, known.doubted) = (Some(Instant::now()), None);
@@ -88,7 +93,7 @@ impl ClusterKey {
                 return Ok(None);
             }
             let mut new = [0; KEY_BYTES];
-            SystemRandom::new().fill(&mut new).map_err(|_| "the system gives no random bytes")?;
+            SystemRandom::new().fill(&mut new).map_err(|_| "the system's random number generator failed")?;
             match zookeeper.create(&path, new, CreateMode::Persistent).await {
                 // Another one was faster.
                 Ok(_) | Err(ZkError::NodeExists { .. }) => found = zookeeper.get(&path).await,
@@ -98,7 +103,7 @@ impl ClusterKey {
         let (bytes, _) = found.map_err(|error| error.to_string())?;
         match bytes.len() {
             KEY_BYTES => Ok(Some(hmac::Key::new(hmac::HMAC_SHA256, &bytes))),
-            _ => Err(format!("{path} holds no key; delete it, and there will be a new one")),
+            _ => Err(format!("{path} does not contain a valid key; delete it to have a new one generated")),
         }
     }
 }

@@ -1,22 +1,26 @@
-//! Streamkeeper on many processes.
+//! Streamkeeper's distributed runtime: JobManagers and TaskManagers.
 //!
-//! A [`JobManager`] stands for election, and while it leads it has a master for each job; a [`TaskManager`] runs tasks for whoever
-//! leads. They find each other in ZooKeeper, through `coordination`, and talk by `rpc`; batches go from TaskManager to TaskManager by
-//! [`network`]. No death of one process stops the others: a new leader adopts what runs, and tasks of a dead TaskManager go on elsewhere
-//! from the latest checkpoint. What a spec means is told by a [`Planner`].
+//! A [`JobManager`] takes part in leader election and, while it leads, runs a job master per job. A
+//! [`TaskManager`] runs tasks for the current leader. They discover each other in ZooKeeper through
+//! `coordination`, and communicate over `rpc`; TaskManagers exchange batches over [`network`]. No single
+//! process failure stops the others: a new leader adopts the running tasks, and the tasks of a dead
+//! TaskManager restart elsewhere from the latest checkpoint. A [`Planner`] turns a job's spec into its graph.
 //!
-//! - [`jobmanager`], [`taskmanager`]: the two kinds of processes; any number of either may be in one
-//! - [`alerts`]: what is wrong, told to people
-//! - [`config`]: configuration keys of the cluster
-//! - [`gc`]: what killed leaders have left of checkpoints; `lineage_owner`: which job a checkpoint directory belongs to
-//! - [`journal`]: what has happened, and why; [`logs`]: the files that a process writes to be read later
-//! - [`access`]: who may use the REST API, and what he did
-//! - [`documents`]: changes of configuration documents
-//! - [`console`]: what clients without a command line ask for; `trends`: the last hours in numbers
-//! - `placement`: who runs which slot; `aside`: planning that cannot take its process along; `sealed`: passwords in SQL
-//! - `rpc`: orders, reports, heartbeats; `key`: by what processes know one another; `misfit`: what is said where settings of TLS differ
+//! - [`jobmanager`], [`taskmanager`]: the two roles; one process may host any number of each
+//! - [`alerts`]: alert rules and notifications
+//! - [`config`]: the cluster's configuration keys
+//! - [`gc`]: garbage collection of orphaned checkpoints; `lineage_owner`: which job owns a checkpoint
+//!   directory
+//! - [`journal`]: the event journal; [`logs`]: a process's log files
+//! - [`access`]: authentication, authorization and the audit log of the REST API
+//! - [`documents`]: updates of configuration documents
+//! - [`console`]: server-side SQL planning; `trends`: recent metric history
+//! - `placement`: slot placement; `aside`: planning that is isolated from the process; `sealed`: encryption
+//!   of passwords in SQL
+//! - `rpc`: commands, reports and heartbeats; `key`: mutual authentication of processes; `misfit`:
+//!   diagnostics for mismatched TLS settings
 //! - `peer`: HTTP requests between JobManagers
-//! - [`tables`]: where the rows of materialized tables are, and how they are asked for
+//! - [`tables`]: locating and reading materialized tables
 //! - [`network`]: the exchange of batches, watermarks and barriers
 
 pub mod access;

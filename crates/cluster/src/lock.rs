@@ -1,4 +1,4 @@
-//! Locking without a word about panics.
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,6 +1,7 @@
-//! Two processes whose settings of TLS do not fit: what both say of it, and what to change.
+//! Diagnoses mismatched TLS settings between two processes, and logs the remedy on both sides.
 //!
-//! Who connects tries again all the time, so the same is said once in a while only, and there is a limit to what is said: anybody can connect.
+//! The warnings are deduplicated and rate-limited, because the connecting side retries constantly, and anyone
+//! can connect.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,19 +11,20 @@ use std::time::{Duration, Instant};
 
 use rustls::{AlertDescription, CertificateError, Error as TlsError};
 
-/// The same is not said again for so long.
+/// The same warning is not repeated within this time.
 const SILENCE: Duration = Duration::from_secs(600);
 
-/// So much is said in that time.
+/// Maximum number of warnings within that time.
 const MOST: usize = 32;
 
-/// The type of a TLS record that begins a handshake.
+/// The content type of a TLS handshake record.
 const HANDSHAKE: u8 = 22;
 
-/// What a process without TLS answers to one that speaks it: an alert, `protocol_version`. Who speaks no TLS either finds that it is no answer.
+/// The TLS alert (`protocol_version`) that a process without TLS sends to a TLS client. A client without TLS
+/// sees it as an invalid response.
 pub(crate) const NO_TLS: [u8; 7] = [21, 3, 3, 0, 2, 2, 70];
 
-/// The two sides of a connection.
+/// The side of a connection that uses TLS: this process or its peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     /// This one has TLS, the other one has not.
@@ -44,10 +46,12 @@ pub(crate) fn other_settings(first: u8, has_tls: bool) -> Option<Side> {
 pub(crate) fn explain_side(side: Side) -> &'static str {
     match side {
         Side::Here => {
-            "it speaks without TLS, and this process with it: set security.ssl.internal.enabled to the same on all JobManagers and TaskManagers"
+            "this process uses TLS, but the peer does not: set security.ssl.internal.enabled to the \
+             same value on all JobManagers and TaskManagers"
         }
         Side::There => {
-            "it speaks TLS, and this process does not: set security.ssl.internal.enabled to the same on all JobManagers and TaskManagers"
+            "the peer uses TLS, but this process does not: set security.ssl.internal.enabled to the \
+             same value on all JobManagers and TaskManagers"
         }
     }
 }
@@ -57,21 +61,23 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<TlsError>()?;
     let text = match error {
         TlsError::AlertReceived(AlertDescription::ProtocolVersion) => {
-            "it speaks without TLS, or only another version of it: set security.ssl.internal.enabled and security.ssl.protocol to the same on all \
+            "the peer does not use TLS, or uses another TLS version: set \
+             security.ssl.internal.enabled and security.ssl.protocol to the same values on all \
              JobManagers and TaskManagers"
                 .to_owned()
         }
         TlsError::InvalidCertificate(error) if is_unknown(error) => {
-            "its certificate is from an authority that this process does not know: add that to security.ssl.internal.ca (or .truststore) here"
+            "the peer's certificate is signed by an unknown CA: add that CA to this process's \
+             security.ssl.internal.ca (or .truststore)"
                 .to_owned()
         }
         TlsError::InvalidCertificate(_) | TlsError::NoCertificatesPresented => {
-            format!("its certificate does not count: {error}; see security.ssl.internal.* on both sides")
+            format!("the peer's certificate is invalid: {error}; check security.ssl.internal.* on both sides")
         }
         TlsError::AlertReceived(alert) => {
             format!(
-                "it does not take this process's certificate ({alert:?}), and its log says why: it may have to know its authority, by \
-                 security.ssl.internal.ca (or .truststore) there"
+                "the peer rejected this process's certificate ({alert:?}); see the peer's log. It \
+                 may need this process's CA in its security.ssl.internal.ca (or .truststore)"
             )
         }
         _ => return None,
@@ -84,12 +90,12 @@ fn is_unknown(error: &CertificateError) -> bool {
     matches!(error, CertificateError::UnknownIssuer) || format!("{error:?}").contains("CaUsedAsEndEntity")
 }
 
-/// What was said lately.
+/// The warnings that were logged recently.
 static SAID: Mutex<VecDeque<(Instant, String)>> = Mutex::new(VecDeque::new());
 
 /// Warns of a process that cannot be spoken to, unless that was said lately.
 pub(crate) fn warn(other: impl std::fmt::Display, reason: &str) {
-    let text = format!("{other} and this process cannot speak to each other: {reason}");
+    let text = format!("cannot communicate with {other}: {reason}");
     if is_news(&mut SAID.lock().unwrap_or_else(PoisonError::into_inner), &text, Instant::now()) {
         tracing::warn!("{text}");
     }
@@ -99,7 +105,7 @@ pub(crate) fn warn(other: impl std::fmt::Display, reason: &str) {
 pub(crate) fn warn_of_peer(address: io::Result<std::net::SocketAddr>, reason: &str) {
     if let Ok(address) = address {
         let ip: IpAddr = address.ip().to_canonical();
-        warn(format!("the process that connects from {ip}"), reason);
+        warn(format!("the process connecting from {ip}"), reason);
     }
 }
 
@@ -136,8 +142,10 @@ mod tests {
             (Some(Side::Here), Some(Side::There))
         );
         let alert = |alert| explain(&io::Error::other(TlsError::AlertReceived(alert)));
-        assert!(alert(AlertDescription::ProtocolVersion).is_some_and(|told| told.contains("without TLS")));
-        assert!(alert(AlertDescription::UnknownCA).is_some_and(|told| told.contains("there")));
+        assert!(
+            alert(AlertDescription::ProtocolVersion).is_some_and(|told| told.contains("does not use TLS"))
+        );
+        assert!(alert(AlertDescription::UnknownCA).is_some_and(|told| told.contains("the peer's log")));
         assert_eq!(explain(&io::ErrorKind::UnexpectedEof.into()), None, "it may have died");
     }
 }

@@ -1,10 +1,11 @@
-//! Who runs which slot of a job: a pure function.
+//! Slot placement: a pure function that assigns a job's slots to TaskManagers.
 //!
-//! A slot runs one subtask of each vertex (Flink's default slot sharing), so a job needs as many as its highest parallelism.
+//! A slot runs one subtask of each vertex (Flink's default slot sharing), so a job needs as many slots as its
+//! highest parallelism.
 //!
-//! Invariant: a slot stays where it is while its TaskManager is there and has room; the others go, one by one, to the TaskManager
-//! that has the fewest slots of this job, then to the least used one. Slots that could be better elsewhere move there once: a second
-//! look finds nothing to move. The same input gives the same output.
+//! Invariant: a slot stays where it is while its TaskManager is available and has capacity. Each other slot
+//! goes to the TaskManager with the fewest slots of this job, and among those to the least utilized one.
+//! Rebalancing converges in one pass: a second pass moves nothing. The result is deterministic.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::key_group::range_of;
 
-/// A TaskManager that slots can be placed on.
+/// A TaskManager on which slots can be placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Candidate {
     /// Its id.
@@ -96,8 +97,8 @@ fn with_counts(placed: &[WorkerId], ids: &[&WorkerId], mut counts: Vec<usize>) -
         .collect()
 }
 
-/// How many slots there are on each host: in all, used, and of each job. Each move makes a job more even, or leaves it as it is and
-/// makes the hosts more even: so there is an end.
+/// Slot counts per host: total, used, and per job. Each move either evens out a job, or leaves it unchanged
+/// and evens out the hosts, so rebalancing terminates.
 struct Balance {
     slots: Vec<usize>,
     used: Vec<usize>,

@@ -1,4 +1,4 @@
-//! From a job's spec to its graph: what this crate leaves to whoever knows how jobs are written.
+//! The [`Planner`] trait, which turns a job's spec into its graph. It is implemented outside this crate.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,7 +16,8 @@ use streamkeeper_dataflow::live_config::ConfigSnapshot;
 use crate::console::Console;
 use crate::journal::JobNotes;
 
-/// The key of a spec's details, and of its result's, that says that a client fetches the rows of its SELECT. Without it they are printed.
+/// The key, in the details of a spec and of its result, that marks a SELECT whose rows a client fetches.
+/// Without it, the rows are printed.
 pub const QUERY: &str = "query";
 
 /// Whether the details of a spec or a result are a query's.
@@ -24,7 +25,7 @@ pub(crate) fn is_query(details: &Value) -> bool {
     details.get(QUERY).is_some_and(|query| query == true)
 }
 
-/// A job, planned.
+/// A planned job: its graph and settings.
 pub struct Planned {
     /// Its name.
     pub name: String,
@@ -64,7 +65,8 @@ impl From<PlanError> for String {
     }
 }
 
-/// Plans jobs. The same spec gives the same graph in every process of a cluster: only the spec is sent.
+/// Plans jobs. The same spec must yield the same graph in every process of a cluster, because only the spec
+/// is sent.
 pub trait Planner: Send + Sync {
     /// Says of a job that is taken in what its spec leaves to the cluster: after that, all processes plan the same.
     fn resolve(&self, spec: JobSpec) -> JobSpec {
@@ -94,7 +96,7 @@ pub trait Planner: Send + Sync {
     }
 }
 
-/// Where a job's checkpoints are.
+/// The directory and lineage of a job's checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CheckpointPlace {
     /// `execution.checkpointing.dir`.

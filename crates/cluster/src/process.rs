@@ -1,11 +1,11 @@
-//! What tells a process from others, and what it takes of its machine, as Linux tells it; elsewhere all is 0.
+//! A process's identity, and its resource usage as Linux reports it. On other systems, all measurements are 0.
 
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::spill::machine::{self, Limit, kib, number};
 
-/// A process and its machine.
+/// The resource usage of a process, and the capacity of its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ProcessStatus {
     /// Memory that it has in use, bytes.
@@ -26,7 +26,7 @@ pub struct ProcessStatus {
     pub free_bytes: u64,
 }
 
-/// Ticks in a second, as `/proc` counts them: always this many on Linux.
+/// Clock ticks per second in `/proc`. The value is fixed on Linux.
 const TICKS: u64 = 100;
 
 impl ProcessStatus {
@@ -47,11 +47,11 @@ impl ProcessStatus {
     }
 }
 
-/// Looks at this process from time to time.
+/// Samples this process's resource usage.
 #[derive(Debug, Default)]
 pub(crate) struct ProcessMeter(Option<(Instant, ProcessStatus)>);
 
-/// Looks that are closer together give what the last one gave.
+/// Calls that are closer together than this return the previous sample.
 const LEAST: Duration = Duration::from_secs(1);
 
 impl ProcessMeter {

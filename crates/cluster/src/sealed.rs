@@ -1,10 +1,11 @@
-//! Passwords in SQL: what stands of them in ZooKeeper, and in all that is made of it.
+//! Encrypts (seals) passwords in SQL before they are stored in ZooKeeper or in anything derived from it.
 //!
-//! A JobManager that has a key (`STREAMKEEPER_SECRET_KEY`, or one that it was given when it started) seals the values of options such as `'password' = '…'` in each statement that it takes
-//! in, and the passwords in URLs of the others (`http://user:…@host`). Whoever plans the job opens them. So documents, answers of the REST API and
-//! savepoints hold ciphertext, which clients pass on as it is.
+//! A JobManager that has a key (`STREAMKEEPER_SECRET_KEY`, or one passed at startup) encrypts, in every
+//! statement that it accepts, the values of options such as `'password' = '…'` and the passwords in URL
+//! options (`http://user:…@host`). The process that plans the job decrypts them. Documents, REST responses
+//! and savepoints therefore contain only ciphertext, which clients pass on unchanged.
 //!
-//! Invariant: the same statement is sealed in the same way, so that a job that is submitted again is known to be the same.
+//! Invariant: encryption is deterministic, so that a resubmitted job is recognized as the same.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -15,7 +16,7 @@ use streamkeeper_coordination::config::secret::{KEY_ENV, Key, Plain};
 use streamkeeper_coordination::jobs::{JobKind, JobSpec};
 use streamkeeper_dataflow::config::secret::{HIDDEN, hidden, is_secret, names_secret, with_passwords};
 
-/// What ciphertext begins with, where a password would stand.
+/// The prefix of an encrypted password.
 const MARK: &str = "streamkeeper-sealed:";
 
 /// The key of this process. One that cannot be used is as good as none, and is told of once.
@@ -23,7 +24,7 @@ fn key() -> Option<&'static Key> {
     static KEY: OnceLock<Option<Key>> = OnceLock::new();
     let read = || {
         Key::of_process().unwrap_or_else(|error| {
-            tracing::error!("passwords in SQL are not sealed: {error}");
+            tracing::error!("passwords in SQL will not be encrypted: {error}");
             None
         })
     };
@@ -75,9 +76,10 @@ pub(crate) fn open_job(spec: &JobSpec) -> Result<JobSpec, String> {
     change_job(&mut opened, &|value| open(key(), value));
     let left = |text: &String| text.contains(MARK);
     match opened.statements.iter().chain(opened.configuration.values()).any(left) {
-        true => {
-            Err(format!("it has passwords that another process has sealed: give this one the same {KEY_ENV}"))
-        }
+        true => Err(format!(
+            "cannot decrypt passwords that another process encrypted: give this process the same \
+             {KEY_ENV}"
+        )),
         false => Ok(opened),
     }
 }

@@ -1,4 +1,4 @@
-//! Clocks.
+//! The wall clock and the monotonic clock.
 
 use std::sync::OnceLock;
 use std::time::Instant;
@@ -24,7 +24,7 @@ pub(crate) fn monotonic_ms() -> u64 {
     u64::try_from(BEGIN.get_or_init(Instant::now).elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What both clocks show at one moment, for what is decided without looking at them.
+/// A reading of both clocks, passed to logic that must not read them itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Now {
     /// Milliseconds since 1970, to be shown.

@@ -1,8 +1,9 @@
-//! Who did what: a line of JSON for each request that changes something, and for each that was refused to somebody who has said who he is, or
-//! that led nowhere.
+//! The audit log: one JSON line per request that changes something, per request that is denied to a client
+//! that presented credentials, and per request that matches nothing.
 //!
-//! Invariants: of a request's body and of passwords nothing is written, since they are secrets. What was refused has files of its own, so that
-//! nobody who may change nothing can push out what others have changed; and a line is short, whatever a client sends.
+//! Invariants: request bodies and passwords are never logged, because they are secrets. Rejected requests go
+//! to separate files, so a client without write access cannot rotate other users' changes out of the log.
+//! Line length is bounded, whatever the client sends.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,14 +18,14 @@ use streamkeeper_text::one_line;
 use crate::lock::lock;
 use crate::logs::RotatingFile;
 
-/// Files of what was changed are kept for so long, however many there are, up to so many.
+/// Files that record changes are retained for this long, up to [`MOST_KEPT`] files.
 const KEPT_FOR: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 const MOST_KEPT: usize = 100;
 
-/// A longer text of a client is cut, in characters.
+/// Client-supplied text is truncated to this many characters.
 const MAX_TEXT: usize = 300;
 
-/// Where it is written.
+/// Location and rotation limits of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditOptions {
     /// The file; older ones stand beside it, with a number at their end. What was refused is in one whose name has `refused` before its ending.
@@ -35,7 +36,7 @@ pub struct AuditOptions {
     pub kept: usize,
 }
 
-/// A line.
+/// One line of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Entry {
     /// When it was answered, in milliseconds since 1970.
@@ -82,7 +83,8 @@ impl Audit {
         let done = RotatingFile::open(path, *max_bytes, *kept)?.keeping_for(KEPT_FOR, MOST_KEPT);
         let refused = RotatingFile::open(&beside(path), *max_bytes, *kept).inspect_err(|error| {
             tracing::warn!(
-                "refused requests are written to this log, since {} cannot be written: {error}",
+                "rejected requests are recorded in this log instead, because {} cannot be written: \
+                 {error}",
                 beside(path).display()
             );
         });
@@ -107,7 +109,10 @@ impl Audit {
         let Some(file) = file else { return tracing::warn!("refused: {}", line.trim_end()) };
         let mut file = lock(file);
         if let Err(error) = file.append(line.as_bytes()) {
-            tracing::error!("the audit log {} misses a request: {error}: {line}", file.path().display());
+            tracing::error!(
+                "cannot write a request to the audit log {}: {error}: {line}",
+                file.path().display()
+            );
         }
     }
 }

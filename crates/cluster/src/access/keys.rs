@@ -1,7 +1,8 @@
-//! The keys with which an OpenID provider signs its tokens: a set in JSON (RFC 7517), from a file or from the provider.
+//! The public keys that verify an OpenID provider's tokens: a JSON Web Key Set (JWKS, RFC 7517), read from a
+//! file or fetched from the provider.
 //!
-//! Invariant: the provider is asked again when a token names a key that is not known, but not more often than every [`PAUSE`], whatever tokens
-//! come. While it does not answer, the keys that it had count on.
+//! Invariant: the keys are fetched again when a token names an unknown key, but at most once per [`PAUSE`],
+//! whatever tokens arrive. While the provider is unreachable, the cached keys stay valid.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,19 +19,19 @@ use serde_json::Value;
 use streamkeeper_net::client::{Client, ClientSettings, trusting};
 use streamkeeper_tls::renewed::Renewed;
 
-/// Time between two questions to the provider.
+/// Minimum time between two requests to the provider.
 const PAUSE: Duration = Duration::from_secs(30);
 
-/// Keys are asked for again after so long, so that one that was taken back does not count for ever.
+/// Cached keys are refreshed after this long, so that a revoked key does not stay valid forever.
 const AGE: Duration = Duration::from_secs(3600);
 
-/// How long a provider may take.
+/// Timeout of a request to the provider.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Answers are no longer, in bytes.
+/// Maximum size of the provider's response.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 
-/// A key.
+/// A public key from a JWKS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Key {
     id: Option<String>,
@@ -72,10 +73,10 @@ impl Key {
 
 /// The keys of a set that can be used here; others are passed over.
 pub(super) fn parse(text: &[u8]) -> Result<Vec<Key>, String> {
-    let set: Value = serde_json::from_slice(text).map_err(|error| format!("it is no JSON: {error}"))?;
-    let keys = set["keys"].as_array().ok_or("it is no set of keys: there is no list `keys` in it")?;
+    let set: Value = serde_json::from_slice(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    let keys = set["keys"].as_array().ok_or("not a JWKS: the `keys` array is missing")?;
     let keys: Vec<Key> = keys.iter().filter_map(key).collect();
-    if keys.is_empty() { Err("there is no key in it for RS256 or ES256".into()) } else { Ok(keys) }
+    if keys.is_empty() { Err("the JWKS has no key for RS256 or ES256".into()) } else { Ok(keys) }
 }
 
 fn key(value: &Value) -> Option<Key> {
@@ -91,7 +92,7 @@ fn key(value: &Value) -> Option<Key> {
     Some(Key { id: value["kid"].as_str().map(str::to_owned), kind })
 }
 
-/// Where keys come from.
+/// The source of the JWKS: a file or the provider.
 #[derive(Debug)]
 pub(super) enum Keys {
     File(Renewed<Arc<Vec<Key>>>),
@@ -110,7 +111,7 @@ impl Keys {
                 parse(&text).map(Arc::new).map_err(|error| wrong(&error))
             }
         };
-        let what = format!("keys of tokens ({})", path.display());
+        let what = format!("token verification keys ({})", path.display());
         Renewed::new(what, vec![path], read).map(Self::File)
     }
 
@@ -161,9 +162,9 @@ impl Provider {
             match self.ask().await {
                 Ok(keys) => (state.keys, state.answered) = (keys, Some(Instant::now())),
                 Err(reason) => {
-                    tracing::warn!("the keys of tokens cannot be had from {}: {reason}", self.issuer);
+                    tracing::warn!("cannot fetch the JWKS from {}: {reason}", self.issuer);
                     if state.keys.is_empty() {
-                        return Err(format!("The keys of {} cannot be had: {reason}.", self.issuer));
+                        return Err(format!("Cannot fetch the JWKS of {}: {reason}.", self.issuer));
                     }
                 }
             }
@@ -180,7 +181,7 @@ impl Provider {
                 let about: Value =
                     serde_json::from_slice(&self.get(&about).await?).map_err(|error| error.to_string())?;
                 let url = about["jwks_uri"].as_str();
-                url.ok_or("its configuration names no jwks_uri")?.to_owned()
+                url.ok_or("its OpenID configuration has no jwks_uri")?.to_owned()
             }
         };
         parse(&self.get(&url).await?)
@@ -196,6 +197,6 @@ impl Provider {
                 status => Err(format!("{url} answers {status}")),
             }
         };
-        tokio::time::timeout(PATIENCE, asking).await.map_err(|_| format!("{url} does not answer"))?
+        tokio::time::timeout(PATIENCE, asking).await.map_err(|_| format!("the request to {url} timed out"))?
     }
 }

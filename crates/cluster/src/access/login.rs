@@ -1,7 +1,8 @@
-//! Names and passwords, as HTTP's `Basic` has them.
+//! HTTP Basic authentication: verifies user names and passwords.
 //!
-//! Invariants: passwords are checked one after another, so that guesses leave the machine to others; `turns` says whose is next.
-//! What was checked counts for a while: who was let in does not wait behind those who guess, and a guess that is repeated costs nothing.
+//! Invariants: password checks are queued, so that brute-force attempts cannot saturate the machine; `turns`
+//! decides the order. Results are cached for a while, so an authenticated client does not queue behind failed
+//! attempts, and a repeated wrong password costs nothing.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,17 +21,17 @@ use super::users::Users;
 use super::{Refusal, User};
 use crate::lock::lock;
 
-/// Logins that are remembered.
+/// Maximum number of cached verification results.
 const MAX_KNOWN: usize = 1_000;
 
-/// Of a longer name the beginning counts for its turn, in characters.
+/// Throttling considers only this many characters of a user name.
 const MAX_NAME: usize = 100;
 
-/// How long a right password is remembered since it was last used, and a wrong one.
+/// How long a correct password stays cached after its last use.
 const RIGHT: Duration = Duration::from_secs(300);
 const WRONG: Duration = Duration::from_secs(30);
 
-/// See the module's page.
+/// Verifies passwords through a throttled queue, and caches the results.
 pub(super) struct Logins {
     queue: Arc<Queue>,
     /// What has come of a name and a password, as a sum of both with a key that nobody else has; and until when that counts.
@@ -58,7 +59,7 @@ impl Default for Logins {
 impl Logins {
     /// Whose name and password these are, which a client at this address sends; `proof`: both in Base64, with a colon between them.
     pub(super) async fn judge(&self, users: &Users, proof: &str, client: IpAddr) -> Result<User, Refusal> {
-        let wrong = || Refusal::Wrong("The user's name or the password is wrong.".to_owned());
+        let wrong = || Refusal::Wrong("Invalid user name or password.".to_owned());
         let plain = STANDARD.decode(proof).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         let plain = plain.ok_or_else(wrong)?;
         let (name, password) = plain.split_once(':').ok_or_else(wrong)?;
@@ -152,7 +153,7 @@ fn network(address: IpAddr) -> IpAddr {
 
 type Queue = Mutex<Turns<oneshot::Sender<Turn>>>;
 
-/// The right to have a password checked. When it is dropped, it is the next one's turn.
+/// A permit to verify one password. Dropping it admits the next waiting request.
 struct Turn(Arc<Queue>, Number);
 
 impl Drop for Turn {

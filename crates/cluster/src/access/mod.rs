@@ -1,8 +1,9 @@
-//! Who may use the REST API, and as what.
+//! Authentication and role-based access control for the REST API.
 //!
-//! - `role`: what somebody may do; `users`: the file that says so (pure); `password`: what it holds of passwords (pure)
-//! - `login`: passwords that are checked, one at a time, and `turns`: whose is next (pure); `tokens`: those that an OpenID provider has signed, with its `keys`
-//! - [`audit`]: who did what
+//! - `role`: roles; `users`: the users file; `password`: password hashes. None of them performs I/O
+//! - `login`: password verification, throttled by `turns`; `tokens`: JWTs signed by an OpenID provider,
+//!   verified with `keys`
+//! - [`audit`]: the audit log
 
 pub mod audit;
 mod keys;
@@ -28,7 +29,7 @@ pub use self::tokens::TokenSettings;
 use self::tokens::Tokens;
 use self::users::Users;
 
-/// Somebody whom this is certain of.
+/// An authenticated user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
     /// As the file of users or the token calls him.
@@ -37,7 +38,7 @@ pub struct User {
     pub role: Role,
 }
 
-/// Why somebody is not let in.
+/// Why a client could not be authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
     /// He has not said who he is.
@@ -48,7 +49,7 @@ pub enum Refusal {
     Busy,
 }
 
-/// Where it stands who may use the REST API.
+/// The sources of the REST API's users: a users file, an OpenID provider, or both.
 #[derive(Debug, Clone, Default)]
 pub struct AccessSettings {
     /// `security.rest.users`.
@@ -57,7 +58,7 @@ pub struct AccessSettings {
     pub tokens: Option<TokenSettings>,
 }
 
-/// Judges who asks. What it is made of is read again when it changes.
+/// Authenticates clients. Its files are reloaded when they change.
 #[derive(Debug)]
 pub struct Access {
     users: Option<Renewed<Arc<Users>>>,
@@ -79,7 +80,7 @@ impl Access {
                 let path = path.clone();
                 move || read(&path)
             };
-            Renewed::new(format!("users of the REST API ({})", path.display()), vec![path], read)
+            Renewed::new(format!("REST API users ({})", path.display()), vec![path], read)
         });
         Ok(Some(Self {
             users: users.transpose()?,
@@ -111,12 +112,12 @@ impl Access {
             ("basic", Some(users), _) => self.logins.judge(&users, proof.trim(), client).await,
             ("bearer", _, Some(tokens)) => tokens.judge(proof.trim()).await.map_err(Refusal::Wrong),
             ("basic", None, _) => {
-                Err(Refusal::Wrong("This cluster has no users with passwords: send a token.".into()))
+                Err(Refusal::Wrong("This cluster does not use password authentication: send a token.".into()))
             }
-            ("bearer", ..) => {
-                Err(Refusal::Wrong("This cluster takes no tokens: send a user's name and password.".into()))
-            }
-            _ => Err(Refusal::Wrong("Authorization must be Basic or Bearer.".into())),
+            ("bearer", ..) => Err(Refusal::Wrong(
+                "This cluster does not accept tokens: send a user name and password.".into(),
+            )),
+            _ => Err(Refusal::Wrong("The Authorization header must use the Basic or Bearer scheme.".into())),
         }
     }
 

@@ -1,7 +1,8 @@
-//! What is kept of a password: a salted sum that takes long to compute, as `$NAME$ROUNDS$SALT$SUM`.
+//! Salted, deliberately slow password hashes, stored as `$NAME$ROUNDS$SALT$SUM`.
 //!
-//! `scram-sha-256` has the two keys of RFC 5802, with which nobody can log in. `pbkdf2-sha256`, passlib's form, has what they are made of: whoever reads it
-//! can pass SCRAM.
+//! `scram-sha-256` stores the two keys of RFC 5802, which are not enough to authenticate. `pbkdf2-sha256`
+//! (passlib's format) stores the value from which they are derived, so anyone who reads it can pass SCRAM
+//! authentication.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -18,13 +19,14 @@ use ring::rand::{SecureRandom, SystemRandom};
 const PBKDF2: &str = "pbkdf2-sha256";
 const SCRAM: &str = "scram-sha-256";
 
-/// Rounds for new passwords. Drivers of PostgreSQL compute them, and some refuse more.
+/// Iteration count for new passwords. PostgreSQL drivers compute these iterations, and some reject higher
+/// counts.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
 
-/// With more a login would take minutes.
+/// Maximum iteration count. With more, a login would take minutes.
 const MOST_ROUNDS: u32 = 10_000_000;
 
-/// See the module's page.
+/// A salted password hash, in SCRAM or PBKDF2 format.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Hashed {
     is_scram: bool,
@@ -47,7 +49,9 @@ impl Hashed {
     /// When the system has no random bytes.
     pub fn new(password: &str) -> Result<Self, String> {
         let mut salt = vec![0; 16];
-        SystemRandom::new().fill(&mut salt).map_err(|_| "the system gives no random bytes".to_owned())?;
+        SystemRandom::new()
+            .fill(&mut salt)
+            .map_err(|_| "the system's random number generator failed".to_owned())?;
         let hashed = Self { salt, ..Self::of_nobody() };
         Ok(Self { sum: hashed.keys_of(password), ..hashed })
     }
@@ -107,16 +111,18 @@ impl FromStr for Hashed {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || format!("a password is kept as ${SCRAM}$ROUNDS$SALT$SUM; `streamkeeper user add` writes it");
+        let wrong = || {
+            format!(
+                "expected a password hash of the form ${SCRAM}$ROUNDS$SALT$SUM; create it with \
+             `streamkeeper user add`"
+            )
+        };
         let parts: Vec<&str> = text.split('$').collect();
         let ["", name @ (SCRAM | PBKDF2), rounds, salt, sum] = parts[..] else { return Err(wrong()) };
         let bytes = |text: &str| STANDARD_NO_PAD.decode(text.replace('.', "+")).map_err(|_| wrong());
         let rounds = rounds.parse::<NonZeroU32>().map_err(|_| wrong())?;
         if rounds.get() > MOST_ROUNDS {
-            return Err(format!(
-                "a password's sum has {rounds} rounds, and more than {MOST_ROUNDS} take too long"
-            ));
+            return Err(format!("the password hash has {rounds} rounds; the maximum is {MOST_ROUNDS}"));
         }
         let hashed = Self { is_scram: name == SCRAM, rounds, salt: bytes(salt)?, sum: bytes(sum)? };
         if hashed.sum.len() < 16 || hashed.is_scram && hashed.sum.len() != 64 {

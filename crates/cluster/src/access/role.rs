@@ -1,9 +1,9 @@
-//! What somebody may do.
+//! The roles of role-based access control.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Each may do what those before it may.
+/// A user's role. Each role includes the permissions of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Look at jobs, events, logs and settings.
@@ -15,7 +15,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// All, from the lowest to the highest.
+    /// All roles, from the least to the most privileged.
     pub const ALL: [Self; 3] = [Self::See, Self::Operate, Self::Administer];
 
     /// As files and tokens name it.
@@ -39,6 +39,6 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|role| role.name().eq_ignore_ascii_case(text.trim()));
-        found.ok_or_else(|| "there is no such role: it must be see, operate or administer".to_owned())
+        found.ok_or_else(|| "unknown role: it must be see, operate or administer".to_owned())
     }
 }

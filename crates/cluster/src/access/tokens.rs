@@ -1,7 +1,7 @@
-//! Tokens of an OpenID provider: JSON that it has signed (RFC 7519), by RS256 or ES256.
+//! Validates an OpenID provider's JSON Web Tokens (JWT, RFC 7519), signed with RS256 or ES256.
 //!
-//! Invariant: a token counts only if a key of the provider has signed it, the provider and this cluster are named in it, and its time has begun
-//! and is not over.
+//! Invariant: a token is accepted only if one of the provider's keys signed it, its issuer is the provider,
+//! its audience includes this cluster, and the current time is within its validity period.
 
 use std::path::PathBuf;
 
@@ -13,10 +13,10 @@ use super::keys::Keys;
 use super::{Role, User};
 use crate::time::now_ms;
 
-/// By how much clocks may differ, in seconds.
+/// Tolerated clock skew between the provider and this process.
 const TOLERANCE: i64 = 30;
 
-/// Whose tokens are taken, and what they say.
+/// OIDC settings: the trusted issuer, and how token claims map to roles.
 #[derive(Debug, Clone)]
 pub struct TokenSettings {
     /// `security.rest.oidc.issuer`.
@@ -33,7 +33,7 @@ pub struct TokenSettings {
     pub roles: Vec<(String, Role)>,
 }
 
-/// See the module's page.
+/// Validates JWTs against the OIDC settings and the provider's keys.
 #[derive(Debug)]
 pub(super) struct Tokens {
     settings: TokenSettings,
@@ -60,11 +60,11 @@ impl Tokens {
         let (head, claims, signature) = (json(head)?, json(claims)?, bytes(signature)?);
         let algorithm = head["alg"].as_str().unwrap_or_default();
         if !["RS256", "ES256"].contains(&algorithm) {
-            return Err("The token must be signed by RS256 or ES256.".to_owned());
+            return Err("The token must be signed with RS256 or ES256.".to_owned());
         }
         let keys = self.keys.find(head["kid"].as_str(), algorithm).await?;
         if !keys.iter().any(|key| key.has_signed(signed.as_bytes(), &signature)) {
-            return Err(format!("No key of {} has signed the token.", self.settings.issuer));
+            return Err(format!("The token's signature does not match any key of {}.", self.settings.issuer));
         }
         self.settings.read(&claims, now_ms() / 1000)
     }
@@ -74,23 +74,23 @@ impl TokenSettings {
     /// Who it is, by what a token says whose signature is right.
     fn read(&self, claims: &Value, now: i64) -> Result<User, String> {
         if claims["iss"].as_str() != Some(&self.issuer) {
-            return Err(format!("The token is not from {}.", self.issuer));
+            return Err(format!("The token's issuer is not {}.", self.issuer));
         }
         let is_meant = |value: &Value| value.as_str() == Some(&self.audience);
         let audience = &claims["aud"];
         if !is_meant(audience) && !audience.as_array().is_some_and(|all| all.iter().any(is_meant)) {
-            return Err(format!("The token is not for {}.", self.audience));
+            return Err(format!("The token's audience does not include {}.", self.audience));
         }
         let time = |name: &str| claims[name].as_f64().map(|seconds| seconds as i64);
         match time("exp") {
-            None => return Err("The token does not say until when it counts.".to_owned()),
+            None => return Err("The token has no expiration time (`exp` claim).".to_owned()),
             Some(end) if end.saturating_add(TOLERANCE) <= now => {
                 return Err("The token has expired.".to_owned());
             }
             Some(_) => {}
         }
         if time("nbf").is_some_and(|begin| begin.saturating_sub(TOLERANCE) > now) {
-            return Err("The token does not count yet.".to_owned());
+            return Err("The token is not valid yet.".to_owned());
         }
         let name = ["preferred_username", "email", "sub"].iter().find_map(|name| claims[*name].as_str());
         let name = name.unwrap_or("somebody").chars().filter(|char| !char.is_control()).take(200).collect();
@@ -98,7 +98,7 @@ impl TokenSettings {
         let said = said.as_array().map_or_else(|| std::slice::from_ref(said), Vec::as_slice);
         let role = said.iter().filter_map(|value| self.role(value.as_str()?)).max();
         role.map(|role| User { name, role })
-            .ok_or_else(|| format!("The token gives no role: `{}` must name one.", self.claim))
+            .ok_or_else(|| format!("The token grants no role: its `{}` claim must name one.", self.claim))
     }
 
     fn role(&self, said: &str) -> Option<Role> {
@@ -139,13 +139,13 @@ mod tests {
         assert_eq!(read(&good, 950), Ok(User { name: "ann".into(), role: Role::Administer }));
         assert!(read(&good, 1_029).is_ok() && read(&good, 871).is_ok());
         for (name, value, wanted) in [
-            ("iss", json!("https://evil.example"), "not from"),
-            ("aud", json!("other"), "not for streamkeeper"),
+            ("iss", json!("https://evil.example"), "issuer is not"),
+            ("aud", json!("other"), "does not include streamkeeper"),
             ("exp", json!(900), "has expired"),
-            ("exp", json!(null), "until when"),
-            ("nbf", json!(2_000), "not count yet"),
-            ("realm_access", json!({ "roles": ["x"] }), "gives no role"),
-            ("realm_access", json!({ "roles": ["administer", "see"] }), "gives no role"),
+            ("exp", json!(null), "no expiration time"),
+            ("nbf", json!(2_000), "not valid yet"),
+            ("realm_access", json!({ "roles": ["x"] }), "grants no role"),
+            ("realm_access", json!({ "roles": ["administer", "see"] }), "grants no role"),
         ] {
             let mut bad = good.clone();
             bad[name] = value;

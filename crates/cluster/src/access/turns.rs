@@ -1,27 +1,28 @@
-//! Whose password is checked next: pure.
+//! Login throttling: decides which password is verified next. Performs no I/O.
 //!
-//! Invariant: who comes from where wrong guesses have come of late waits behind all others, and has few places in the queue; among those of one address, who
-//! share it behind a proxy, the same holds for the names that they give. Nobody waits for the check of somebody who has guessed more often. So
-//! guesses make those wait who guess.
+//! Invariant: a client whose address has recent failed attempts queues behind all others, and gets few queue
+//! entries. Among clients that share an address behind a proxy, the same applies per user name. No client
+//! waits for the verification of one with more failures. Brute-force attempts therefore delay only their own
+//! sender.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Checks that wait, of all clients and of one address from which somebody has guessed.
+/// Maximum number of queued verifications, over all clients.
 const MAX_WAITING: usize = 64;
 const MAX_OF_ADDRESS: usize = 8;
 
-/// Checks at once: guesses leave the machine to others.
+/// Maximum number of concurrent verifications, so that brute-force attempts cannot saturate the machine.
 const MAX_CHECKED: usize = 2;
 
-/// How long a wrong guess is held against a client.
+/// How long a failed attempt counts against a client.
 const HELD: Duration = Duration::from_secs(300);
 
-/// Clients whose wrong guesses are known.
+/// Maximum number of clients whose failed attempts are tracked.
 const MAX_CLIENTS: usize = 10_000;
 
-/// Who wants to log in.
+/// The address and user name of a login attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Client {
     pub(super) address: IpAddr,
@@ -29,23 +30,23 @@ pub(super) struct Client {
     pub(super) name: String,
 }
 
-/// A check that waits; `T` tells who asks for it that it is his turn.
+/// A queued verification. `T` notifies the requester when it may proceed.
 #[derive(Debug)]
 struct Waiting<T> {
     client: Client,
     turn: T,
 }
 
-/// Wrong guesses, and when the last one was.
+/// The number of failed attempts, and the time of the last one.
 type Guesses = (u32, Instant);
 
-/// Wrong guesses from an address, and of them those for a name: who has more waits behind who has less.
+/// Failed attempts from an address, and those among them for one user name. Lower ranks are served first.
 type Rank = (u32, u32);
 
-/// The number of a check.
+/// Identifies one password verification.
 pub(super) type Number = u64;
 
-/// See the module's page.
+/// The queue of password verifications, ordered by each client's recent failures.
 #[derive(Debug)]
 pub(super) struct Turns<T> {
     /// In the order in which they came.

@@ -1,7 +1,8 @@
-//! The file of users: a line `NAME:ROLE:PASSWORD` for each, with what is kept of the password, or `certificate` for one whom a certificate with
-//! this name proves. Empty lines and those that begin with `#` say nothing.
+//! The users file: one `NAME:ROLE:PASSWORD` line per user. `PASSWORD` is a password hash, or `certificate`
+//! for a user who authenticates with a client certificate of that name. Empty lines and lines that start with
+//! `#` are ignored.
 //!
-//! Invariant: no error shows a line, which may hold a password that somebody has written down as it is.
+//! Invariant: errors never quote a line, because it may contain a plaintext password.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,13 +11,13 @@ use std::str::FromStr;
 use super::password::Hashed;
 use super::role::Role;
 
-/// More than these are refused.
+/// Maximum number of users in the file.
 const MAX_USERS: usize = 10_000;
 
-/// What stands in the place of a password for a certificate.
+/// The value of the password field for a user who authenticates with a client certificate.
 const CERTIFICATE: &str = "certificate";
 
-/// How a user proves who he is.
+/// How a user authenticates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proof {
     /// By a password.
@@ -37,14 +38,15 @@ impl Users {
     pub fn set(&mut self, name: &str, role: Role, proof: Proof) -> Result<(), String> {
         if name.trim() != name || name.is_empty() || name.starts_with('#') || name.contains(char::is_control)
         {
-            return Err("a name must not be empty, begin with # or have blanks around it".to_owned());
+            return Err("a user name must not be empty, start with # or have leading or trailing whitespace"
+                .to_owned());
         }
         if proof != Proof::Certificate && name.contains(':') {
-            return Err("the name of a user with a password cannot have a colon in it".to_owned());
+            return Err("the name of a user with a password must not contain a colon".to_owned());
         }
         self.0.insert(name.to_owned(), (role, proof));
         match self.0.len() > MAX_USERS {
-            true => Err(format!("there are more than {MAX_USERS} users; let an OpenID provider know them")),
+            true => Err(format!("there are more than {MAX_USERS} users; use an OpenID provider instead")),
             false => Ok(()),
         }
     }
@@ -96,14 +98,16 @@ impl FromStr for Users {
             // The names of certificates may have colons.
             let mut parts = line.rsplitn(3, ':');
             let (Some(proof), Some(role), Some(name)) = (parts.next(), parts.next(), parts.next()) else {
-                return Err(wrong("it must be NAME:ROLE:PASSWORD; `streamkeeper user add` writes it".into()));
+                return Err(wrong(
+                    "expected NAME:ROLE:PASSWORD; create the line with `streamkeeper user add`".into(),
+                ));
             };
             let proof = match proof {
                 CERTIFICATE => Proof::Certificate,
                 hashed => Proof::Password(hashed.parse().map_err(wrong)?),
             };
             if users.0.contains_key(name) {
-                return Err(wrong("the user is there already".into()));
+                return Err(wrong("duplicate user".into()));
             }
             users.set(name, role.parse().map_err(wrong)?, proof).map_err(wrong)?;
         }
@@ -137,10 +141,10 @@ mod tests {
     #[test]
     fn what_is_wrong_is_said_without_the_line() {
         for (text, wanted) in [
-            ("\nbob:hunter2", "line 2: it must be NAME:ROLE:PASSWORD"),
-            ("bob:see:hunter2", "line 1: a password is kept as"),
-            ("bob:hunter2:certificate", "line 1: there is no such role"),
-            ("a:see:certificate\na:see:certificate", "line 2: the user is there already"),
+            ("\nbob:hunter2", "line 2: expected NAME:ROLE:PASSWORD"),
+            ("bob:see:hunter2", "line 1: expected a password hash"),
+            ("bob:hunter2:certificate", "line 1: unknown role"),
+            ("a:see:certificate\na:see:certificate", "line 2: duplicate user"),
         ] {
             let told = text.parse::<Users>().expect_err("refused");
             assert!(told.starts_with(wanted) && !told.contains("hunter2"), "{told}");

@@ -1,4 +1,4 @@
-//! When certificates expire.
+//! Reads the expiry dates of certificates.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,5 @@
-//! What is wrong with a job's checkpoints, and where their time goes. Pure.
+//! Alert conditions for missing and slow checkpoints, including the phase that takes the longest. Performs no
+//! I/O.
 
 use streamkeeper_dataflow::checkpoint::increment::FILES_LOST;
 
@@ -8,7 +9,7 @@ use super::rules::{CHECKPOINT_FILES_LOST, NO_CHECKPOINT, SLOW_CHECKPOINT};
 use super::settings::Settings;
 use crate::jobmanager::view::{CheckpointView, JobView, Outcome};
 
-/// Whatever the interval, a checkpoint that takes less is not slow, in milliseconds.
+/// A checkpoint that takes less than this is never reported as slow, whatever the interval.
 const SLOW_MS: i64 = 5_000;
 
 /// `since`: when the job was first seen.
@@ -36,7 +37,7 @@ pub(super) fn look(job: &JobView, since: i64, settings: &Settings, now: i64) -> 
         });
         let under_way = || {
             let checkpoint = job.history.in_progress()?;
-            Some(format!("; of the one under way, {}", longest(job, checkpoint, now)?))
+            Some(format!("; in the checkpoint in progress, {}", longest(job, checkpoint, now)?))
         };
         let text = format!(
             "{}: no checkpoint has completed for {} s, with an interval of {} s{}",
@@ -103,10 +104,10 @@ fn longest(job: &JobView, checkpoint: &CheckpointView, end: i64) -> Option<Strin
     let parts = tasks.flat_map(|task| {
         let times = checkpoint.times(task, end);
         let parts = [
-            (times.waited, "the barrier has taken", "to come to"),
-            (times.aligned, "barriers have taken", "to come from all inputs of"),
-            (times.captured, "", "went to the state of"),
-            (times.written, "", "went to writing the state of"),
+            (times.waited, "the barrier took", "to reach"),
+            (times.aligned, "barrier alignment took", "at"),
+            (times.captured, "", "were spent snapshotting the state of"),
+            (times.written, "", "were spent writing the state of"),
         ];
         parts.map(|(ms, begin, what)| (ms, begin, what, task))
     });
@@ -165,7 +166,7 @@ mod tests {
             history.passed(1, (1, 0), Passage::default(), 20);
         };
         assert!(look(&begin, 4_000).is_empty());
-        let text = "job hourly (ab): checkpoint 1 takes 6 s, with an interval of 2 s: the barrier has taken 6 s to come to v1 [1]";
+        let text = "job hourly (ab): checkpoint 1 takes 6 s, with an interval of 2 s: the barrier took 6 s to reach v1 [1]";
         assert_eq!(look(&|_| {}, 6_000), [("slow-checkpoint", text.to_owned())]);
         let end = |history: &mut CheckpointHistory| {
             history.passed(1, (1, 1), Passage::default(), 6_000);
@@ -173,6 +174,6 @@ mod tests {
             history.completed(1, 20_000);
         };
         let slow = look(&end, 21_000);
-        assert!(slow[0].1.ends_with(": 19 s went to writing the state of v1 [0]"), "{slow:?}");
+        assert!(slow[0].1.ends_with(": 19 s were spent writing the state of v1 [0]"), "{slow:?}");
     }
 }

@@ -1,7 +1,8 @@
-//! From what is seen to what is told: pure.
+//! The alert state machine: turns observed conditions into notifications. Performs no I/O.
 //!
-//! Invariant: each cause is told once when it begins, once more if it gets worse, once when it has ended, and seldom in between. What follows from it
-//! is told with it. One that comes and goes is told less and less. Many at once are told together.
+//! Invariant: each root cause is notified once when it fires, again if its severity rises, once when it
+//! resolves, and rarely in between. Alerts that it causes are grouped with it. A flapping alert is notified
+//! less and less often. Bursts are batched into one message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,34 +12,35 @@ use super::settings::Settings;
 use super::state::{Alert, Change, Follows, Message, Phase, State, kept};
 use super::way::REMINDER;
 
-/// Alerts that last at most; more are not begun.
+/// Maximum number of firing alerts. Further alerts do not fire.
 pub(super) const MAX_FIRING: usize = 150;
 
-/// Of these, so many have room only for causes.
+/// How many of [`MAX_FIRING`] are reserved for root causes.
 const FOR_CAUSES: usize = 50;
 
-/// Changes that wait to be told at most; for more, the oldest messages go.
+/// Maximum number of state changes awaiting delivery. Beyond it, the oldest messages are dropped.
 const MAX_CHANGES: usize = 150;
 
-/// Changes in one message.
+/// Maximum number of state changes in one message.
 const MAX_TOGETHER: usize = 50;
 
-/// So many messages may come at once; the changes after them are told together.
+/// Maximum number of messages in a burst. Later changes are batched.
 const BURST: i64 = 10;
 
-/// After a burst there is one message in this time, in milliseconds.
+/// After a burst, at most one message is sent per this interval.
 const CALM_MS: i64 = 10_000;
 
-/// An alert that comes back within this time after its end is one that comes and goes, in milliseconds.
+/// An alert that fires again within this time after it resolved is considered flapping.
 const FLAPPING_MS: i64 = 600_000;
 
-/// What is left of a cause's effects so long after its end is told by itself, in milliseconds.
+/// Dependent alerts that still fire this long after their root cause resolved are notified separately.
 const AFTERMATH_MS: i64 = 600_000;
 
-/// An alert that comes and goes has to be away for at most so many times as long as another one before it has ended.
+/// Maximum factor by which flapping extends the time that a condition must be absent before its alert
+/// resolves.
 const MAX_CALM: i64 = 64;
 
-/// What was seen, and concerns a rule.
+/// An observation that matches an alert rule.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Cause {
     pub(super) rule: &'static Rule,
@@ -66,10 +68,10 @@ impl Cause {
     }
 }
 
-/// Rule and subject.
+/// Identifies an alert: its rule and its subject.
 pub(super) type Key = (String, String);
 
-/// The evaluation, of one leader or one standby.
+/// The alert state machine of one leader or one standby.
 #[derive(Debug, Default)]
 pub(super) struct Core {
     pub(super) state: State,

@@ -1,4 +1,4 @@
-//! One message to one receiver. Blocks, and not for long.
+//! Delivers one alert message to one receiver. Calls block, with a timeout.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
@@ -16,13 +16,13 @@ use super::smtp;
 use super::state::{Change, Message};
 use crate::time::now_ms;
 
-/// How long a receiver may take.
+/// Timeout of a delivery to a receiver.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// How long a program may run.
+/// How long a command receiver may run.
 const RUN: Duration = Duration::from_secs(60);
 
-/// Answers are no longer, in bytes.
+/// Maximum size of a receiver's response.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 
 /// Why a message was not delivered.
@@ -37,7 +37,7 @@ pub(super) struct Failure {
     pub(super) taken: BTreeSet<usize>,
 }
 
-/// What has come of a message. Whoever has it may say who, of those that he knows, will never get it.
+/// The result of a delivery. On success, it may describe recipients that will never get the message.
 pub(super) type Outcome = Result<Option<String>, Failure>;
 
 impl From<String> for Failure {
@@ -70,7 +70,7 @@ pub(super) fn deliver(
             }
         };
         let sent = tokio::time::timeout(PATIENCE, sending).await;
-        sent.unwrap_or_else(|_| Err(format!("it has not answered within {} s", PATIENCE.as_secs()).into()))
+        sent.unwrap_or_else(|_| Err(format!("no response within {} s", PATIENCE.as_secs()).into()))
     })
 }
 
@@ -92,7 +92,7 @@ async fn post(
         }
         // The address may be a secret, and so is an error that names it.
         let request =
-            request.body(body.to_string()).map_err(|_| "its address or key cannot be used".to_owned())?;
+            request.body(body.to_string()).map_err(|_| "the webhook's URL or key is invalid".to_owned())?;
         let failed = |reason: String| Failure { taken: (0..at).collect(), ..reason.into() };
         let answer = client.send(request).await.map_err(|error| failed(error.to_string()))?;
         // It has the message, whatever else it says, and for however long.
@@ -102,7 +102,11 @@ async fn post(
         let answer = whole(answer, MAX_ANSWER_BYTES).await.map_err(|error| failed(error.to_string()))?;
         let pause = if let Meaning::Again(pause) = answer.meaning() { pause } else { Duration::ZERO };
         let is_refused = matches!(answer.status.as_u16(), 400 | 413 | 422);
-        return Err(Failure { is_refused, pause, ..failed(format!("it answers {}", answer.said())) });
+        return Err(Failure {
+            is_refused,
+            pause,
+            ..failed(format!("the webhook responded with {}", answer.said()))
+        });
     }
     Ok(())
 }
@@ -126,14 +130,16 @@ fn run(command: &[String], message: &Message, sender: &Sender) -> Result<(), Fai
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()
-        .map_err(|error| format!("{program} cannot be run: {error}"))?;
+        .map_err(|error| format!("cannot run {program}: {error}"))?;
     if let Some(mut input) = child.stdin.take() {
         // On a thread: a program need not read it, and must not hold us up by that.
         let told = told.to_string() + "\n";
         let written = std::thread::Builder::new().name("alert-input".into()).spawn(move || {
             match input.write_all(told.as_bytes()) {
                 Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-                    tracing::warn!("an alert's command is not told all: {error}")
+                    tracing::warn!(
+                        "cannot write the whole alert message to the command's standard input: {error}"
+                    )
                 }
                 _ => {}
             }
@@ -144,13 +150,13 @@ fn run(command: &[String], message: &Message, sender: &Sender) -> Result<(), Fai
     loop {
         match child.try_wait() {
             Ok(Some(status)) if status.success() => return Ok(()),
-            Ok(Some(status)) => return Err(format!("{program} has ended with {status}").into()),
+            Ok(Some(status)) => return Err(format!("{program} failed with {status}").into()),
             Ok(None) if began.elapsed() < RUN => std::thread::sleep(Duration::from_millis(20)),
             Ok(None) => {
                 let _ = child.kill();
                 let _ = child.wait();
                 return Err(
-                    format!("{program} has not ended within {} s, and was killed", RUN.as_secs()).into()
+                    format!("{program} did not exit within {} s, and was killed", RUN.as_secs()).into()
                 );
             }
             Err(error) => return Err(error.to_string().into()),

@@ -1,17 +1,18 @@
-//! Which alerts follow from which: pure.
+//! Groups alerts by root cause. Performs no I/O.
 //!
-//! When a TaskManager is lost, jobs wait for slots and restart, no checkpoint completes, and results come late. People are told of the loss, with what
-//! follows from it. Invariant: what follows did not begin before its cause, and a cause follows from nothing itself.
+//! When a TaskManager is lost, jobs wait for slots and restart, no checkpoint completes, and results are
+//! delayed. Receivers get one notification for the loss, which lists these dependent alerts. Invariant: a
+//! dependent alert did not start before its root cause, and a root cause depends on no other alert.
 
 use std::collections::BTreeMap;
 
 use super::rules::{ALL_RULES, Rule, TASKMANAGER_LOST, TASKMANAGERS_DIE};
 use super::state::Alert;
 
-/// A cause may be noticed so much later than what follows from it, in milliseconds.
+/// A root cause may be detected up to this long after the alerts that it causes.
 const SLACK_MS: i64 = 30_000;
 
-/// A condition that holds.
+/// An alert condition that currently holds.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Held<'a> {
     pub(super) rule: &'static Rule,

@@ -1,19 +1,20 @@
-//! What people do about alerts: they see to one, want to hear nothing of it for a time, or take it for mended. Pure.
+//! Operator actions on alerts: acknowledge, silence, and resolve manually. Performs no I/O.
 //!
-//! Invariant: an alert that was taken for mended comes back if it is still so after [`AGAIN_MS`], or when the same happens again.
+//! Invariant: a manually resolved alert fires again if its condition still holds after [`AGAIN_MS`], or when
+//! the event recurs.
 
 use std::collections::BTreeMap;
 
 use super::core::{Cause, Core};
 use super::state::{Alert, Change, Chosen, Mended, Person, Phase, Silence};
 
-/// What was taken for mended, and is not, is told again after so long, in milliseconds.
+/// A manually resolved alert whose condition still holds fires again after this long.
 const AGAIN_MS: i64 = 600_000;
 
-/// Silences at most, and alerts that were taken for mended: of more of these the oldest are forgotten.
+/// Maximum number of silences, and of manually resolved alerts. Of the latter, the oldest are evicted.
 const MAX_KEPT: usize = 100;
 
-/// What somebody does.
+/// An operator's action on alerts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
     /// Sees to alerts: they are not told again.
@@ -50,7 +51,7 @@ impl Core {
                 } else if state.silences.len() < MAX_KEPT {
                     state.silences.push(Silence { chosen: chosen.clone(), until_ms, by: by.clone() });
                 } else {
-                    return Err(format!("{MAX_KEPT} silences last: end one before"));
+                    return Err(format!("{MAX_KEPT} silences are active, which is the limit: end one first"));
                 }
             }
             Act::Resolve => return Ok(self.resolve(chosen, now)),

@@ -1,4 +1,5 @@
-//! What processes and their machines suffer from: one is lost, memory or the disk of the checkpoints is nearly full, a clock is wrong. Pure.
+//! Alert conditions for processes and hosts: a lost TaskManager, low memory, a nearly full checkpoint disk,
+//! clock skew. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -8,20 +9,20 @@ use super::rules::{CHECKPOINT_DISK, CLOCK, MEMORY, TASKMANAGERS_DIE};
 use super::settings::Settings;
 use crate::jobmanager::view::{ClusterView, TaskManagerView};
 
-/// A TaskManager that has no connection for so long, and has not left, has died, in milliseconds.
+/// A TaskManager that is disconnected for this long without having shut down is considered dead.
 const DEAD_MS: i64 = 2_000;
 
-/// So much is enough, however small a part of the whole it is, in bytes.
+/// This much free space never raises an alert, however small a share of the disk it is.
 const MUCH_DISK: u64 = 50 << 30;
 const MUCH_MEMORY: u64 = 16 << 30;
 
-/// TaskManagers that are remembered after they have gone.
+/// Maximum number of departed TaskManagers that are remembered.
 const MAX_GONE: usize = 32;
 
-/// Jobs that are named.
+/// Maximum number of jobs that an alert lists.
 const MAX_NAMED: usize = 3;
 
-/// The file system of a directory.
+/// Used and free space of the file system that holds a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Disk {
     pub(super) directory: PathBuf,
@@ -30,7 +31,7 @@ pub(super) struct Disk {
     pub(super) free: u64,
 }
 
-/// What was seen of TaskManagers.
+/// Tracks current and departed TaskManagers across evaluations.
 #[derive(Debug, Default)]
 pub(super) struct Machines {
     /// Those that are connected or were at the last look, with the jobs that ran there.
@@ -125,8 +126,8 @@ impl Machines {
         let named = suspects.iter().take(MAX_NAMED).map(String::as_str).collect::<Vec<_>>().join(", ");
         let text = match suspects.len() {
             0 => return None,
-            1 => format!("{} TaskManagers have died, each while {named} ran there", died.len()),
-            _ => format!("{} TaskManagers have died, each while these ran there: {named}", died.len()),
+            1 => format!("{} TaskManagers have died, each while running {named}", died.len()),
+            _ => format!("{} TaskManagers have died, each while running these jobs: {named}", died.len()),
         };
         Some(Cause::of_cluster(&TASKMANAGERS_DIE, text))
     }
@@ -147,7 +148,8 @@ fn memory(view: &ClusterView, settings: &Settings) -> Vec<Cause> {
             && left <= settings.threshold(&MEMORY);
         let text = || {
             format!(
-                "TaskManager {}: {left:.0} % of its memory is left, {:.1} of {:.1} GiB; its process takes {:.1} GiB",
+                "TaskManager {}: {left:.0} % of memory is free, {:.1} of {:.1} GiB; the process uses \
+                 {:.1} GiB",
                 worker.id,
                 gib(process.free_bytes),
                 gib(process.physical_bytes),
@@ -192,7 +194,7 @@ pub(super) fn disks(disks: &[Disk], settings: &Settings) -> Vec<Cause> {
         let percent = 100.0 * disk.used as f64 / (disk.used + disk.free).max(1) as f64;
         let place = disk.directory.display();
         let text = format!(
-            "the disk of the checkpoints is {percent:.0} % full: {:.1} GiB are left in {place}",
+            "the checkpoint disk is {percent:.0} % full: {:.1} GiB are free in {place}",
             gib(disk.free)
         );
         (percent >= settings.threshold(&CHECKPOINT_DISK) && disk.free < MUCH_DISK)
@@ -239,7 +241,7 @@ mod tests {
         full.process.free_bytes = 6 << 30;
         assert_eq!(
             look(vec![full]),
-            ["TaskManager a: 6 % of its memory is left, 6.0 of 100.0 GiB; its process takes 0.0 GiB"]
+            ["TaskManager a: 6 % of memory is free, 6.0 of 100.0 GiB; the process uses 0.0 GiB"]
         );
         let off = |id, ahead_ms| TaskManagerView { ahead_ms, ..worker(id, true) };
         assert_eq!(
@@ -272,7 +274,7 @@ mod tests {
         let (told, lost) = look(&[("b", true), ("c", false)], &jobs(&["b"], &["b"]), 20);
         assert_eq!(
             (told, &*lost),
-            (vec!["2 TaskManagers have died, each while job hourly (bad) ran there".to_owned()], "c")
+            (vec!["2 TaskManagers have died, each while running job hourly (bad)".to_owned()], "c")
         );
         assert!(look(&[("b", true)], &jobs(&["b"], &["b"]), 2_000).0.is_empty(), "that was long ago");
         // One that is stopped leaves at once.
@@ -286,9 +288,6 @@ mod tests {
             |used: u64, free: u64| Disk { directory: "/shared".into(), used: used << 30, free: free << 30 };
         let told = |disk| texts(disks(&[disk], &Settings::default()));
         assert!(told(disk(80, 20)).is_empty() && told(disk(9_500, 500)).is_empty());
-        assert_eq!(
-            told(disk(95, 5)),
-            ["the disk of the checkpoints is 95 % full: 5.0 GiB are left in /shared"]
-        );
+        assert_eq!(told(disk(95, 5)), ["the checkpoint disk is 95 % full: 5.0 GiB are free in /shared"]);
     }
 }

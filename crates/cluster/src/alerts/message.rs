@@ -1,7 +1,7 @@
-//! What receivers get of a message, in the form that each understands: pure.
+//! Renders an alert message in each receiver's format. Performs no I/O.
 //!
-//! Invariant: names of jobs and errors are data everywhere. They are values of JSON, escaped where a receiver gives characters a meaning, and
-//! never a header or a part of a command line.
+//! Invariant: job names and errors are always treated as data. They appear as JSON values, escaped where the
+//! receiver interprets markup, and never in a header or on a command line.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,17 @@ use serde_json::{Value, json};
 use super::settings::Shape;
 use super::state::{Change, Message, Phase};
 
-/// Alerts that a text for people names one by one.
+/// Maximum number of alerts that a human-readable message lists individually.
 const NAMED: usize = 15;
 
-/// Bytes of PagerDuty's `dedup_key` at most.
+/// Maximum length of PagerDuty's `dedup_key`.
 const MAX_KEY: usize = 255;
 
-/// Alertmanager takes an alert for ended that it has not heard of for so long, in milliseconds. It is told every minute.
+/// Alertmanager considers an alert resolved if it is not refreshed for this long. Alerts are resent every
+/// minute.
 const BEYOND_MS: i64 = 300_000;
 
-/// What a cluster says of itself.
+/// The cluster's name and web UI address, as included in alert messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Sender {
     /// Its place in ZooKeeper.
@@ -46,7 +47,7 @@ fn word(phase: Phase) -> &'static str {
 /// What an alert has brought about, in a sentence that goes on; empty: nothing.
 fn brings(brings: &BTreeMap<String, u32>) -> String {
     let listed: Vec<String> = brings.iter().map(|(rule, count)| format!("{count} x {rule}")).collect();
-    if listed.is_empty() { String::new() } else { format!("; from it follow: {}", listed.join(", ")) }
+    if listed.is_empty() { String::new() } else { format!("; also causing: {}", listed.join(", ")) }
 }
 
 /// An alert's name that stays the same from its begin to its end.
@@ -288,7 +289,7 @@ mod tests {
         let mut loss = message(&[Phase::Firing]);
         loss.changes[0].brings = [("slots".to_owned(), 60), ("no-checkpoint".to_owned(), 2)].into();
         assert!(
-            summary(&loss).ends_with("; from it follow: 2 x no-checkpoint, 60 x slots"),
+            summary(&loss).ends_with("; also causing: 2 x no-checkpoint, 60 x slots"),
             "{}",
             summary(&loss)
         );

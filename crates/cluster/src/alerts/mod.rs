@@ -1,14 +1,18 @@
-//! Alerts: what is wrong with a cluster is told to people, once when it begins and once when it has ended.
+//! Built-in alerting: notifies receivers of cluster problems, once when an alert fires and once when it
+//! resolves.
 //!
-//! The leading JobManager looks at the cluster twice a second, decides, writes down in ZooKeeper which alerts last and what is still to be told,
-//! and only then tells it. So the next leader goes on where this one was. What concerns ZooKeeper or the leadership itself cannot be written
-//! there: it is kept by the JobManager that notices it, the leader or the first standby.
+//! The leading JobManager evaluates the rules twice a second. It persists the firing alerts and undelivered
+//! messages in ZooKeeper before it sends anything, so the next leader resumes where it stopped. Alerts about
+//! ZooKeeper or leadership cannot be stored there: the JobManager that detects them (the leader or the first
+//! standby) keeps them in memory.
 //!
-//! - [`rules`]: what is watched, each described by one value; [`settings`]: what users say of it
-//! - `observe`, `tasks`, `checkpoints`, `machines`, `spill`, `servers`, `certificates`: from what is seen to causes (pure, but for asking the servers)
-//! - `core`: from causes to what is told (pure); [`state`]: what is kept of that; `group`: what follows from what; `hands`: what people do about it
-//! - `message`: a message in each receiver's form (pure); `deliver`, `smtp`: on its way
-//! - `watch`: the thread that all of this happens on; `way`: when a receiver is tried again (pure); `standby`: whether anybody leads
+//! - [`rules`]: the rule definitions; [`settings`]: user configuration
+//! - `observe`, `tasks`, `checkpoints`, `machines`, `spill`, `servers`, `certificates`: from observations to
+//!   alert conditions (no I/O, except to query the servers)
+//! - `core`: the state machine from conditions to notifications; [`state`]: its persistent state; `group`:
+//!   grouping by root cause; `hands`: operator actions
+//! - `message`: each receiver's message format; `deliver`, `smtp`: delivery
+//! - `watch`: the alerting thread; `way`: delivery retries; `standby`: detection of a missing leader
 
 mod certificates;
 mod checkpoints;
@@ -46,7 +50,7 @@ use crate::lock::lock;
 use crate::peer::tls::RestTls;
 use crate::time::now_ms;
 
-/// What a JobManager needs to know for its alerts.
+/// A JobManager's alerting options.
 #[derive(Debug, Clone, Default)]
 pub struct AlertOptions {
     /// Files in PEM with certificates that must not expire.
@@ -59,10 +63,10 @@ pub struct AlertOptions {
     pub tls: Option<RestTls>,
 }
 
-/// How long it may take until something that was asked for is written down.
+/// How long to wait until an operator's action is persisted.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// A receiver, as it stands.
+/// A receiver's backlog and last delivery error.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Delivery {
     /// Messages that it has not got yet.
@@ -71,7 +75,7 @@ pub struct Delivery {
     pub error: Option<String>,
 }
 
-/// What can be seen of alerts.
+/// The current alerts, silences, receivers and settings, for display.
 #[derive(Debug, Clone, Default)]
 pub struct Shown {
     /// Those that last: causes first, each before what follows from it.
@@ -88,7 +92,7 @@ pub struct Shown {
     pub problem: Option<String>,
 }
 
-/// The alerts of a JobManager. They are watched as long as it runs; clones share that.
+/// A handle to a JobManager's alerting, which runs as long as the JobManager does. Clones share it.
 #[derive(Clone)]
 pub struct Alerts {
     sender: Sender,
@@ -124,8 +128,8 @@ impl Alerts {
     pub fn act(&self, act: Act, chosen: Chosen, by: Person) -> std::result::Result<Vec<Alert>, String> {
         let (done, outcome) = channel();
         let asked = self.events.send(watch::Event::Asked(act, chosen, by, done));
-        asked.map_err(|_| "this JobManager watches no alerts any more")?;
-        outcome.recv_timeout(PATIENCE).map_err(|_| "ZooKeeper does not answer".to_owned())?
+        asked.map_err(|_| "alerting has stopped on this JobManager")?;
+        outcome.recv_timeout(PATIENCE).map_err(|_| "timed out waiting for ZooKeeper".to_owned())?
     }
 
     /// What can be seen of them now. Only the leader sees all.
@@ -170,10 +174,10 @@ impl Alerts {
             let sent: Vec<_> = chosen.map(send).collect();
             let outcome = |sent: std::thread::ScopedJoinHandle<'_, deliver::Outcome>| match sent
                 .join()
-                .unwrap_or_else(|_| Err("its thread has panicked".to_owned().into()))
+                .unwrap_or_else(|_| Err("the delivery thread panicked".to_owned().into()))
             {
                 Ok(None) => Ok(()),
-                Ok(Some(left_out)) => Err(format!("not all have the message: {left_out}")),
+                Ok(Some(left_out)) => Err(format!("not all recipients got the message: {left_out}")),
                 Err(failure) => Err(failure.reason),
             };
             sent.into_iter().map(|(name, sent)| (name, outcome(sent))).collect()

@@ -1,7 +1,8 @@
-//! What a leader sees of its jobs and TaskManagers, and which rules that concerns: pure.
+//! Derives alert conditions from the leader's view of its jobs and TaskManagers. Performs no I/O.
 //!
-//! Rates and intervals need a look at two times, and a new leader has none yet: until it has, it says that it cannot tell
-//! ([`Cause::text`] is `None`), so that an alert neither ends nor begins by a change of leader.
+//! Rates and intervals need two observations, which a new leader does not have yet. Until it does, it reports
+//! the condition as unknown ([`Cause::text`] is `None`), so a leader change neither fires nor resolves an
+//! alert.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,25 +19,25 @@ use super::settings::Settings;
 use super::{checkpoints, tasks};
 use crate::jobmanager::view::{ClusterView, Failure, JobView, NoticeView, WAITS_FOR_SLOTS};
 
-/// Fewer rows that are late or malformed are no alert, whatever their share.
+/// Fewer late or malformed rows than this never raise an alert, whatever their share.
 const FEW_ROWS: u64 = 10;
 
-/// Whoever holds others back is told of so often at least.
+/// A split that holds back the watermark is reported at least this often.
 const HELD_BACK_MS: i64 = 75 * 1_000;
 
-/// Event time that is so far ahead of the clock comes from a wrong clock, in seconds.
+/// Event time that is this far ahead of the wall clock is attributed to a producer's wrong clock.
 const AHEAD_SECONDS: i64 = 60;
 
-/// Event time is compared with the clock over so long, in milliseconds.
+/// The window over which event-time progress is compared with the wall clock.
 const PACE_MS: i64 = 5_000;
 
-/// A job that has lost a TaskManager suffers from that for so long at most, in milliseconds.
+/// How long a job's problems are attributed to the loss of a TaskManager, at most.
 const LOSS_MS: i64 = 3_600_000;
 
-/// Looks that are remembered for a rate: the time between two is a part of the rate's.
+/// Number of samples retained for a rate, spread evenly over its window.
 const LOOKS: i64 = 20;
 
-/// What has been seen of the jobs before.
+/// Earlier observations of all jobs, by job id.
 #[derive(Debug, Default)]
 pub(super) struct Memory(BTreeMap<String, OfJob>);
 
@@ -53,7 +54,7 @@ struct OfJob {
     malformed: Growth,
 }
 
-/// How fast event time goes by.
+/// How fast event time advances relative to the wall clock.
 #[derive(Debug, Default)]
 struct Pace {
     /// The latest look that counts, and the event time then.
@@ -73,7 +74,7 @@ impl Pace {
     }
 }
 
-/// How a number has grown of late.
+/// The increase of a counter over a sliding window.
 #[derive(Debug, Default)]
 struct Growth {
     last: Option<u64>,
@@ -171,7 +172,7 @@ fn failed(jobs: &[&JobView], settings: &Settings, now: i64) -> Vec<Cause> {
     };
     let failed = jobs.iter().filter(ended).filter(|failed| !jobs.iter().any(|job| follows(failed, job)));
     let cause = |job: &&JobView| {
-        let error = job.error.as_deref().unwrap_or("it is not known why");
+        let error = job.error.as_deref().unwrap_or("the cause is unknown");
         let text = format!("{} has failed: {error}", called(job));
         Cause {
             happened: i64::try_from(job.ended_ms).ok(),
@@ -199,7 +200,7 @@ fn deadlocked(job: &JobView, settings: &Settings, now: i64) -> Option<Cause> {
     (now - last.at_ms < settings.time_ms(&DEADLOCK)).then_some(cause)
 }
 
-/// A rule, and what was seen, if it can be told.
+/// Matching rules, each with a description of the condition, or `None` if it is unknown yet.
 pub(super) type Seen = Vec<(&'static Rule, Option<String>)>;
 
 impl OfJob {
@@ -231,7 +232,7 @@ impl OfJob {
         let restarts = self.restarts.within().max(if is_young { u64::from(job.restarts) } else { 0 });
         let cause = || {
             let last =
-                job.failures.entries.back().map(|failure| format!("; the last time: {}", failure.message));
+                job.failures.entries.back().map(|failure| format!("; last failure: {}", failure.message));
             format!("{} was restarted {restarts} times{}", called(job), last.unwrap_or_default())
         };
         if restarts as f64 >= settings.threshold(&JOB_RESTARTS).max(1.0) {
@@ -259,11 +260,8 @@ impl OfJob {
             // It may have stood still before this leader came.
             return if slowest <= first { vec![(&EVENT_TIME, None)] } else { Vec::new() };
         }
-        let text = format!(
-            "{}: its event time has fallen {fallen} s further behind the clock, and is {} s behind",
-            called(job),
-            behind / 1_000
-        );
+        let text =
+            format!("{}: its event-time lag has grown by {fallen} s, to {} s", called(job), behind / 1_000);
         vec![(&EVENT_TIME, Some(text))]
     }
 
@@ -276,12 +274,15 @@ impl OfJob {
         // One row from tomorrow makes all others late.
         let ahead = job.event_time().map(|time| (time - now) / 1_000).filter(|ahead| *ahead >= AHEAD_SECONDS);
         let ahead = ahead.map(|ahead| {
-            format!(": its event time is {ahead} s ahead of the clock, since whoever sent some row has a wrong one")
+            format!(
+                ": its event time is {ahead} s ahead of the wall clock, because the producer of some row \
+             has a wrong clock"
+            )
         });
         let mut seen = Vec::new();
         for (rule, growth, value, what) in [
             (&LATE_ROWS, &mut self.late, late, "were dropped as late"),
-            (&MALFORMED_ROWS, &mut self.malformed, malformed, "could not be read as the table says"),
+            (&MALFORMED_ROWS, &mut self.malformed, malformed, "were malformed"),
         ] {
             let within = settings.time_ms(rule);
             growth.add(value, within, now);
@@ -463,7 +464,7 @@ mod tests {
     #[test]
     fn waiting_for_slots_and_for_slow_tasks_is_noticed() {
         let mut waits = with_metrics(&[("numRecordsIn", 1)], 950.0);
-        waits.problems = vec![format!("{WAITS_FOR_SLOTS}: it needs 4, and there are 2 for it")];
+        waits.problems = vec![format!("{WAITS_FOR_SLOTS}: 4 needed, 2 available")];
         assert_eq!(names(&mut Memory::default(), vec![waits], 0), ["slots", "back-pressure"]);
         for (waits, seen) in [(1_000.0, &["back-pressure"][..]), (450.0, &["back-pressure"]), (50.0, &[])] {
             let stuck = with_metrics(&[("numRecordsIn", 1)], waits);

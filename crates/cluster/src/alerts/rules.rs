@@ -1,9 +1,9 @@
-//! What a cluster watches of itself: one value describes each rule, and everybody reads it here: the evaluation, the command line, the REST
-//! API, and `doctor` where it finds the same.
+//! The alert rules. Each is defined once, as a constant that the evaluator, the CLI, the REST API and
+//! `doctor` all read.
 
 use serde::{Deserialize, Serialize};
 
-/// How bad it is.
+/// The severity of an alert.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -23,7 +23,7 @@ impl Severity {
     }
 }
 
-/// From which value on a rule's condition holds.
+/// The value at which a rule's condition starts to hold.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Threshold {
     /// Unless the settings say otherwise.
@@ -32,7 +32,7 @@ pub struct Threshold {
     pub unit: &'static str,
 }
 
-/// What time has to do with it, in milliseconds.
+/// How long a condition must hold, or the window in which events are counted, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Time {
     /// It fires when the condition has held for so long.
@@ -50,7 +50,7 @@ impl Time {
     }
 }
 
-/// A rule.
+/// The definition of an alert rule.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rule {
     /// Its name: words with hyphens between them.
@@ -83,23 +83,24 @@ const fn from(default: f64, unit: &'static str) -> Option<Threshold> {
 pub const JOB_FAILED: Rule = Rule {
     name: "job-failed",
     severity: Severity::Error,
-    when: "a job has failed for good, and none of its name runs",
+    when: "a job has failed permanently, and no job with the same name is running",
     threshold: None,
     time: Time::Within(DAY),
-    means: "it computes nothing any more; its last checkpoint is kept",
-    change: "mend what the error names, and submit it again: streamkeeper run --from-savepoint …/chk-N, as `streamkeeper info JOB` shows them",
+    means: "the job produces no more output; its last checkpoint is retained",
+    change: "fix the reported error, and resubmit the job: streamkeeper run --from-savepoint …/chk-N, with a \
+     checkpoint that `streamkeeper info JOB` lists",
     follows: &["taskmanagers-die", "taskmanager-lost"],
 };
 
-/// A job restarts again and again.
+/// A job restarts repeatedly.
 pub const JOB_RESTARTS: Rule = Rule {
     name: "job-restarts",
     severity: Severity::Error,
-    when: "a job was restarted again and again",
+    when: "a job has restarted repeatedly",
     threshold: from(3.0, "restarts"),
     time: Time::Within(10 * MINUTE),
-    means: "after each restart it repeats its work since the last checkpoint, and falls behind",
-    change: "see the causes: streamkeeper events JOB",
+    means: "each restart reprocesses the input since the last checkpoint, so the job falls behind",
+    change: "check the causes: streamkeeper events JOB",
     follows: &["taskmanagers-die", "taskmanager-lost", "deadlock"],
 };
 
@@ -107,11 +108,12 @@ pub const JOB_RESTARTS: Rule = Rule {
 pub const NO_CHECKPOINT: Rule = Rule {
     name: "no-checkpoint",
     severity: Severity::Error,
-    when: "no checkpoint of a job has completed for so many of its intervals",
+    when: "a job has completed no checkpoint for several checkpoint intervals",
     threshold: from(5.0, "intervals"),
     time: Time::For(30 * SECOND),
     means: "nothing is committed, and a restart goes back to the last checkpoint",
-    change: "streamkeeper events JOB says why checkpoints fail; back pressure delays them, and so does a slow checkpoint directory",
+    change: "streamkeeper events JOB shows why checkpoints fail; back pressure and slow checkpoint storage \
+     delay them",
     follows: &[
         "zookeeper-lost",
         "zookeeper-refuses",
@@ -131,11 +133,12 @@ pub const NO_CHECKPOINT: Rule = Rule {
 pub const SLOW_CHECKPOINT: Rule = Rule {
     name: "slow-checkpoint",
     severity: Severity::Warning,
-    when: "a checkpoint takes so many times its interval",
+    when: "a checkpoint takes several times the checkpoint interval",
     threshold: from(3.0, "intervals"),
     time: Time::For(0),
-    means: "what is committed comes late, and a restart repeats more",
-    change: "where the alert says that the time goes: writing is the disk or the file server of the checkpoints, barriers wait for slow tasks",
+    means: "commits are delayed, and a restart reprocesses more input",
+    change: "check which phase the alert names: slow writes point to the checkpoint disk or file server, \
+     slow barriers to slow tasks",
     follows: &[
         "checkpoint-disk",
         "taskmanagers-die",
@@ -160,15 +163,17 @@ pub const CHECKPOINT_FILES_LOST: Rule = Rule {
     follows: &[],
 };
 
-/// Event time stands still.
+/// Event time is not advancing.
 pub const EVENT_TIME: Rule = Rule {
     name: "event-time",
     severity: Severity::Warning,
-    when: "a job's watermark has fallen behind the clock by so much more than at its best, or a silent partition or file holds back the others",
+    when: "a job's watermark lag exceeds its lowest lag by the threshold, or an idle partition or file \
+     holds back the watermark",
     threshold: from(300.0, "seconds"),
     time: Time::For(10 * SECOND),
-    means: "results of windows come late, or not at all",
-    change: "see whether a source has no rows (the alert names a partition that sends none; table.exec.source.idle-timeout), or the job cannot keep up: streamkeeper rescale JOB -p N",
+    means: "window results are delayed, or never emitted",
+    change: "check for an idle source (the alert names a partition without rows; see \
+     table.exec.source.idle-timeout); if the job cannot keep up: streamkeeper rescale JOB -p N",
     follows: &[
         "clock",
         "taskmanagers-die",
@@ -185,11 +190,11 @@ pub const EVENT_TIME: Rule = Rule {
 pub const TASK_HANGS: Rule = Rule {
     name: "task-hangs",
     severity: Severity::Error,
-    when: "a task has done the same thing for so long, such as writing to a table whose database does not answer",
+    when: "a task is stuck in one call, such as a write to a table whose database does not respond",
     threshold: from(30.0, "seconds"),
     time: Time::For(0),
-    means: "its job stands still, and completes no checkpoint",
-    change: "see whether what it names answers: the database, the disk, the function",
+    means: "the job makes no progress, and completes no checkpoint",
+    change: "check whether the database, disk or function that the alert names responds",
     follows: &[],
 };
 
@@ -205,15 +210,16 @@ pub const DEADLOCK: Rule = Rule {
     follows: &[],
 };
 
-/// A subtask has most of the work.
+/// Data skew: one subtask has most of the work.
 pub const SKEW: Rule = Rule {
     name: "skew",
     severity: Severity::Warning,
-    when: "one subtask is busy for so much of its time with most of the rows, while the others wait",
+    when: "one subtask is busy with most of the rows, while the others are idle",
     threshold: from(80.0, "percent"),
     time: Time::For(20 * SECOND),
-    means: "the job is as slow as that subtask, and more subtasks do not help",
-    change: "leave the key out if it stands for nothing (an empty text, a default), or compute its rows in two steps, by another column first",
+    means: "that subtask limits the job's throughput, and a higher parallelism does not help",
+    change: "filter out the hot key if it is a placeholder (an empty string, a default), or aggregate in two \
+     phases, by another column first",
     follows: &["task-hangs"],
 };
 
@@ -221,11 +227,12 @@ pub const SKEW: Rule = Rule {
 pub const BACK_PRESSURE: Rule = Rule {
     name: "back-pressure",
     severity: Severity::Warning,
-    when: "a task waits for those behind it for so much of its time, or a source for a step of its own task, and the job does not catch up",
+    when: "a task is back-pressured by downstream tasks, or a source by an operator of its own chain, and \
+     the job is not catching up",
     threshold: from(50.0, "percent"),
     time: Time::For(40 * SECOND),
     means: "the job reads more slowly than it could, and its checkpoints take longer",
-    change: "make the task faster that it waits for: streamkeeper rescale JOB -p N, or a faster sink or function",
+    change: "speed up the slow task: streamkeeper rescale JOB -p N, or use a faster sink or function",
     follows: &["task-hangs", "skew", "slots"],
 };
 
@@ -233,11 +240,11 @@ pub const BACK_PRESSURE: Rule = Rule {
 pub const LATE_ROWS: Rule = Rule {
     name: "late-rows",
     severity: Severity::Warning,
-    when: "so much of a job's rows was dropped as late",
+    when: "a share of a job's rows was dropped as late",
     threshold: from(1.0, "percent"),
     time: Time::Within(MINUTE),
-    means: "these rows are missing in the results",
-    change: "a longer delay in the table's WATERMARK, if such rows are to count",
+    means: "these rows are missing from the results",
+    change: "increase the delay in the table's WATERMARK, if these rows should be included",
     follows: &[],
 };
 
@@ -245,10 +252,10 @@ pub const LATE_ROWS: Rule = Rule {
 pub const MALFORMED_ROWS: Rule = Rule {
     name: "malformed-rows",
     severity: Severity::Warning,
-    when: "so much of a job's rows was left out, or got NULLs, since it could not be read",
+    when: "a share of a job's rows could not be parsed, and was skipped or filled with NULLs",
     threshold: from(1.0, "percent"),
     time: Time::Within(MINUTE),
-    means: "these rows, or some of their values, are missing in the results",
+    means: "these rows, or some of their values, are missing from the results",
     change: "compare what the source sends with the table's columns and format",
     follows: &[],
 };
@@ -257,23 +264,25 @@ pub const MALFORMED_ROWS: Rule = Rule {
 pub const ROWS_LOST: Rule = Rule {
     name: "rows-lost",
     severity: Severity::Error,
-    when: "a job has lost rows: a transaction could not be finished, or what it reads was gone before it was read",
+    when: "a job has lost rows: a transaction could not be committed, or input was deleted before it was read",
     threshold: None,
     time: Time::Within(DAY),
-    means: "these rows are missing in the results, and no restart brings them by itself",
-    change: "`streamkeeper info JOB` says why, and names the checkpoint from which they can be had again, if there is one",
+    means: "these rows are missing from the results, and a restart alone does not recover them",
+    change: "`streamkeeper info JOB` shows the cause, and the checkpoint from which the rows can be \
+     recovered, if there is one",
     follows: &[],
 };
 
-/// Nobody leads.
+/// The cluster has no leader.
 pub const NO_LEADER: Rule = Rule {
     name: "no-leader",
     severity: Severity::Error,
-    when: "no JobManager leads",
+    when: "there is no leading JobManager",
     threshold: None,
     time: Time::For(20 * SECOND),
-    means: "without a JobManager nobody starts, moves or ends jobs; what runs goes on for streamkeeper.data-plane-grace without ZooKeeper",
-    change: "start a JobManager, or see its log (env.log.dir)",
+    means: "without a leader, no job can be started, moved or stopped; without ZooKeeper as well, running \
+     tasks continue for streamkeeper.data-plane-grace",
+    change: "start a JobManager, or check its log (env.log.dir)",
     follows: &[],
 };
 
@@ -281,10 +290,10 @@ pub const NO_LEADER: Rule = Rule {
 pub const NO_STANDBY: Rule = Rule {
     name: "no-standby",
     severity: Severity::Warning,
-    when: "there were several JobManagers, and one is left",
+    when: "only one of several JobManagers is left",
     threshold: None,
     time: Time::For(30 * SECOND),
-    means: "when it dies, tasks run on, but nothing is committed until it is started again",
+    means: "if the last JobManager dies, tasks keep running, but nothing is committed until it is restarted",
     change: "start a second JobManager, on another host",
     follows: &[],
 };
@@ -293,35 +302,37 @@ pub const NO_STANDBY: Rule = Rule {
 pub const TASKMANAGER_LOST: Rule = Rule {
     name: "taskmanager-lost",
     severity: Severity::Warning,
-    when: "there are fewer TaskManagers than there were; after an hour the fewer count as all",
+    when: "the number of TaskManagers has dropped; after an hour, the lower number becomes the expected one",
     threshold: None,
     time: Time::For(30 * SECOND),
-    means: "its jobs go on elsewhere if there are slots, and one more loss may be one too many",
-    change: "start it again; streamkeeper events says why it is gone",
+    means: "its jobs restart elsewhere if there are free slots, and the cluster may not survive another loss",
+    change: "restart the TaskManager; streamkeeper events shows why it was lost",
     follows: &["taskmanagers-die"],
 };
 
-/// TaskManagers die with a job.
+/// TaskManagers keep dying while they run the same job.
 pub const TASKMANAGERS_DIE: Rule = Rule {
     name: "taskmanagers-die",
     severity: Severity::Warning,
-    when: "TaskManagers have died, each while the same job ran there",
+    when: "several TaskManagers have died while running the same job",
     threshold: from(2.0, "TaskManagers"),
     time: Time::Within(10 * MINUTE),
-    means: "the job may take them along, by the memory that it needs say, and all jobs there restart with it",
-    change: "cancel the job, or give it TaskManagers of its own, and see their logs and the system's (out of memory)",
+    means: "the job may be crashing them, for example by exhausting memory, and all jobs on them restart too",
+    change: "cancel the job, or give it dedicated TaskManagers, and check their logs and the system log (out \
+     of memory)",
     follows: &["memory"],
 };
 
-/// Memory is nearly gone.
+/// A TaskManager is low on memory.
 pub const MEMORY: Rule = Rule {
     name: "memory",
     severity: Severity::Warning,
-    when: "so little of its memory is left for a TaskManager, or less, and less than 16 GiB",
+    when: "a TaskManager's free memory is at or below the threshold, and below 16 GiB",
     threshold: from(10.0, "percent"),
     time: Time::For(10 * SECOND),
-    means: "when it is gone the system ends the process, and all jobs there restart",
-    change: "more TaskManagers or memory, fewer slots (taskmanager.numberOfTaskSlots), or a time to live for state (table.exec.state.ttl)",
+    means: "when memory runs out, the operating system kills the process, and all jobs on it restart",
+    change: "add TaskManagers or memory, reduce the slots (taskmanager.numberOfTaskSlots), or set a state \
+     TTL (table.exec.state.ttl)",
     follows: &["spill-disk"],
 };
 
@@ -337,39 +348,41 @@ pub const SPILL_DISK: Rule = Rule {
     follows: &[],
 };
 
-/// The checkpoints' disk is nearly full.
+/// The checkpoint disk is nearly full.
 pub const CHECKPOINT_DISK: Rule = Rule {
     name: "checkpoint-disk",
     severity: Severity::Warning,
-    when: "the disk of the checkpoints is so full, and less than 50 GiB are left",
+    when: "the checkpoint disk's usage has reached the threshold, and less than 50 GiB are free",
     threshold: from(90.0, "percent"),
     time: Time::For(10 * SECOND),
     means: "when it is full no checkpoint completes, and nothing is committed",
-    change: "delete what nobody needs: streamkeeper gc lists it; or a larger disk for execution.checkpointing.dir",
+    change: "delete unneeded checkpoints (streamkeeper gc lists them), or move execution.checkpointing.dir \
+     to a larger disk",
     follows: &[],
 };
 
-/// A clock is wrong.
+/// Clock skew between hosts.
 pub const CLOCK: Rule = Rule {
     name: "clock",
     severity: Severity::Warning,
-    when: "the clock of a TaskManager differs from the leading JobManager's by so much",
+    when: "a TaskManager's clock differs from the leading JobManager's",
     threshold: from(2.0, "seconds"),
     time: Time::For(10 * SECOND),
-    means: "processing time, logs and events differ from host to host, and lag is wrong",
-    change: "keep all clocks by NTP",
+    means: "processing time and the timestamps of logs and events differ between hosts, and reported lag is \
+     wrong",
+    change: "synchronize all clocks with NTP",
     follows: &[],
 };
 
-/// Slots are missing.
+/// A job is waiting for slots.
 pub const SLOTS: Rule = Rule {
     name: "slots",
     severity: Severity::Error,
-    when: "a job waits for slots",
+    when: "a job is waiting for slots",
     threshold: None,
     time: Time::For(15 * SECOND),
-    means: "it does not run until there are enough",
-    change: "another TaskManager, or more taskmanager.numberOfTaskSlots",
+    means: "the job does not run until enough slots are free",
+    change: "add a TaskManager, or raise taskmanager.numberOfTaskSlots",
     follows: &["taskmanagers-die", "taskmanager-lost"],
 };
 
@@ -380,32 +393,33 @@ pub const ZOOKEEPER_LOST: Rule = Rule {
     when: "the leading JobManager has no connection to ZooKeeper",
     threshold: None,
     time: Time::For(10 * SECOND),
-    means: "jobs run on, but no checkpoint completes, and nobody can take over",
-    change: "see whether a majority of its servers runs and can be reached: streamkeeper doctor",
+    means: "jobs keep running, but no checkpoint completes, and no standby can take over",
+    change: "check that a majority of the ZooKeeper servers is running and reachable: streamkeeper doctor",
     follows: &[],
 };
 
-/// ZooKeeper refuses.
+/// ZooKeeper rejects a JobManager's writes.
 pub const ZOOKEEPER_REFUSES: Rule = Rule {
     name: "zookeeper-refuses",
     severity: Severity::Error,
-    when: "ZooKeeper refuses what a JobManager has to write: no room, no permission",
+    when: "ZooKeeper rejects a JobManager's writes, for lack of space or permission",
     threshold: None,
     time: Time::For(10 * SECOND),
-    means: "until somebody mends it, it does not lead, or its jobs do not go on",
-    change: "the ACLs, the quota or the disk of the ZooKeeper servers, as the reason says",
+    means: "until this is fixed, the JobManager cannot lead, or its jobs make no progress",
+    change: "check the ZooKeeper servers' ACLs, quota or disk, depending on the reported reason",
     follows: &[],
 };
 
-/// ZooKeeper's majority is thin.
+/// ZooKeeper's quorum is at risk.
 pub const ZOOKEEPER_QUORUM: Rule = Rule {
     name: "zookeeper-quorum",
     severity: Severity::Error,
-    when: "so many ZooKeeper servers are away that no other may fail",
+    when: "the ZooKeeper ensemble cannot tolerate another server failure",
     threshold: None,
     time: Time::For(30 * SECOND),
-    means: "when one more fails, nothing can be written",
-    change: "start those that are away; one that is lost for good comes back with an empty directory and its old myid",
+    means: "if one more server fails, ZooKeeper loses its quorum and accepts no writes",
+    change: "start the servers that are down; replace a permanently lost one with an empty data directory \
+     and its old myid",
     follows: &[],
 };
 
@@ -413,11 +427,11 @@ pub const ZOOKEEPER_QUORUM: Rule = Rule {
 pub const ZOOKEEPER_LATENCY: Rule = Rule {
     name: "zookeeper-latency",
     severity: Severity::Warning,
-    when: "ZooKeeper takes so long to answer",
+    when: "ZooKeeper's request latency is high",
     threshold: from(200.0, "milliseconds"),
     time: Time::For(MINUTE),
-    means: "each checkpoint, submission and change of leader waits for writes",
-    change: "faster disks for the servers' dataLogDir, or servers that are closer",
+    means: "every checkpoint, job submission and leader change waits for ZooKeeper writes",
+    change: "use faster disks for the servers' dataLogDir, or move the servers closer",
     follows: &["zookeeper-disk"],
 };
 
@@ -425,11 +439,11 @@ pub const ZOOKEEPER_LATENCY: Rule = Rule {
 pub const ZOOKEEPER_DISK: Rule = Rule {
     name: "zookeeper-disk",
     severity: Severity::Warning,
-    when: "a sync of a ZooKeeper server's log takes so long",
+    when: "a ZooKeeper server is slow to fsync its transaction log",
     threshold: from(100.0, "milliseconds"),
     time: Time::For(MINUTE),
-    means: "every write waits for it, and so does every checkpoint",
-    change: "put dataLogDir on a disk of its own, with a low latency",
+    means: "every write waits for the fsync, and so does every checkpoint",
+    change: "put dataLogDir on a dedicated low-latency disk",
     follows: &[],
 };
 
@@ -437,11 +451,12 @@ pub const ZOOKEEPER_DISK: Rule = Rule {
 pub const CERTIFICATE: Rule = Rule {
     name: "certificate",
     severity: Severity::Warning,
-    when: "a certificate of the leading JobManager expires in so many days or less",
+    when: "a certificate of the leading JobManager is about to expire",
     threshold: from(21.0, "days"),
     time: Time::For(0),
-    means: "from that day on processes refuse each other's connections",
-    change: "a new certificate where security.ssl.internal.cert and .ca say, on all hosts, and a restart of one process after the other",
+    means: "once it has expired, the processes reject each other's connections",
+    change: "install a new certificate at security.ssl.internal.cert and .ca on all hosts, and restart the \
+     processes one at a time",
     follows: &[],
 };
 

@@ -1,5 +1,5 @@
-//! ZooKeeper's servers: whether a majority of them has room for a loss, and how fast their disks are. What they tell by four-letter words is
-//! judged; what they do not tell is not.
+//! Alert conditions for ZooKeeper servers: whether the quorum can tolerate another failure, and fsync
+//! latency. Only what the servers report through four-letter words is evaluated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use super::core::Cause;
 use super::rules::{ZOOKEEPER_DISK, ZOOKEEPER_QUORUM};
 use super::settings::Settings;
 
-/// How long a server may take to answer.
+/// Timeout of a four-letter-word request.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Servers that are asked.
+/// Maximum number of servers that are queried.
 const MAX_SERVERS: usize = 16;
 
-/// What a server has told.
+/// The status that one ZooKeeper server reported.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Server {
     pub(super) address: String,
@@ -59,7 +59,7 @@ pub(super) fn ask(options: &Options) -> Vec<Server> {
     hosts.take(MAX_SERVERS).map(server).collect()
 }
 
-/// What has been told, and what was told before.
+/// The current and the previous sample of each ZooKeeper server.
 #[derive(Debug, Default)]
 pub(super) struct Servers {
     now: Vec<Server>,
@@ -98,13 +98,17 @@ impl Servers {
         // Two servers never have room for a loss.
         if self.now.len() >= 3 && serving <= self.now.len() / 2 + 1 {
             let away: Vec<&str> = self.now.iter().filter(is_away).map(|server| &*server.address).collect();
-            let text =
-                format!("{serving} of {} ZooKeeper servers serve; away: {}", self.now.len(), away.join(", "));
+            let text = format!(
+                "{serving} of {} ZooKeeper servers are serving; down: {}",
+                self.now.len(),
+                away.join(", ")
+            );
             causes.push(Cause::of_cluster(&ZOOKEEPER_QUORUM, text));
         }
         let slow = self.sync_ms.iter().filter(|(_, ms)| **ms >= settings.threshold(&ZOOKEEPER_DISK).max(1.0));
         causes.extend(slow.map(|(address, ms)| {
-            let text = format!("ZooKeeper server {address}: a sync of its log takes {ms:.0} ms");
+            let text =
+                format!("ZooKeeper server {address}: an fsync of its transaction log takes {ms:.0} ms");
             Cause::new(&ZOOKEEPER_DISK, address, Some(text))
         }));
         causes

@@ -1,7 +1,7 @@
-//! What users say of alerts: the document `alerts` of the live configuration. Pure.
+//! User settings for alerting: the `alerts` document of the live configuration. Performs no I/O.
 //!
-//! Invariant: settings that [`Settings::read`] gives can be used as they are; what they lack is as [`rules`](super::rules) say. Addresses of
-//! webhooks may be secrets, and are shown only in part.
+//! Invariant: settings returned by [`Settings::read`] are valid; omitted values default to those in
+//! [`rules`](super::rules). Webhook URLs may be secrets, and are shown only in part.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,16 +14,16 @@ use streamkeeper_dataflow::config::secret::{HIDDEN, is_secret};
 
 use super::rules::{Rule, Severity, rule};
 
-/// Receivers at most.
+/// Maximum number of receivers.
 const MAX_RECEIVERS: usize = 16;
 
-/// Names of receivers are no longer, in bytes.
+/// Maximum length of a receiver's name.
 const MAX_NAME: usize = 64;
 
-/// The longest time that can be said.
+/// The longest duration that can be configured.
 const MAX_MS: i64 = 366 * 24 * 3_600_000;
 
-/// What the document holds.
+/// The content of the `alerts` document.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
@@ -39,7 +39,7 @@ pub struct Settings {
     pub settle: Option<Span>,
 }
 
-/// What is said of a rule.
+/// User overrides for one rule.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RuleSettings {
@@ -54,7 +54,7 @@ pub struct RuleSettings {
     pub time: Option<Span>,
 }
 
-/// A duration, as configurations write it.
+/// A duration, with the text in which it was configured.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Span {
@@ -85,7 +85,7 @@ impl From<Span> for String {
     }
 }
 
-/// Somebody who is told. It has one address.
+/// A receiver of alert notifications. Exactly one of webhook, email and command is set.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Receiver {
@@ -110,7 +110,7 @@ impl Receiver {
     }
 }
 
-/// A server that takes messages by POST.
+/// An HTTP endpoint that receives messages by POST.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Webhook {
@@ -127,7 +127,7 @@ pub struct Webhook {
     pub authorities: Option<PathBuf>,
 }
 
-/// The form of a message.
+/// The payload format of a webhook.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Shape {
@@ -144,7 +144,7 @@ pub enum Shape {
     Alertmanager,
 }
 
-/// A mail server, and who gets mail.
+/// An SMTP server and the recipients of alert emails.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Email {
@@ -168,7 +168,7 @@ pub struct Email {
     pub authorities: Option<PathBuf>,
 }
 
-/// How a connection to a mail server is encrypted.
+/// How the connection to an SMTP server is encrypted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Tls {
@@ -181,7 +181,7 @@ pub enum Tls {
     None,
 }
 
-/// A text that may be a secret's place instead.
+/// A literal string, or a reference to a secret.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Text {
@@ -217,13 +217,15 @@ impl Settings {
     /// Says what is wrong with it, and where.
     pub fn read(data: &Value) -> Result<Self, String> {
         let settings: Self = serde_json::from_value(data.clone()).map_err(|error| {
-            format!("{error}; it has `rules`, `receivers`, `repeat` and `settle`, as docs/alerts.md describes them")
+            format!(
+                "{error}; the valid fields are `rules`, `receivers`, `repeat` and `settle` (docs/alerts.md)"
+            )
         })?;
         for (name, of) in &settings.rules {
             let rule = rule(name)
-                .ok_or_else(|| format!("there is no rule `{name}`: `streamkeeper alerts` lists them"))?;
+                .ok_or_else(|| format!("unknown rule `{name}`: `streamkeeper alerts` lists the rules"))?;
             match (of.threshold, rule.threshold) {
-                (Some(_), None) => return Err(format!("{name} has no threshold: there is nothing to count")),
+                (Some(_), None) => return Err(format!("{name} has no threshold to set")),
                 (Some(value), _) if !value.is_finite() || value < 0.0 => {
                     return Err(format!("{name}: its threshold must be 0 or more"));
                 }
@@ -232,13 +234,13 @@ impl Settings {
         }
         if settings.receivers.len() > MAX_RECEIVERS {
             return Err(format!(
-                "there are {} receivers, and at most {MAX_RECEIVERS} are told",
+                "there are {} receivers; the maximum is {MAX_RECEIVERS}",
                 settings.receivers.len()
             ));
         }
         for (name, receiver) in &settings.receivers {
             if name.is_empty() || name.len() > MAX_NAME || name.chars().any(char::is_control) {
-                return Err(format!("`{}` cannot be a receiver's name", name.escape_debug()));
+                return Err(format!("`{}` is not a valid receiver name", name.escape_debug()));
             }
             receiver.check().map_err(|reason| format!("receiver {name}: {reason}"))?;
         }
@@ -287,9 +289,9 @@ impl Receiver {
                 {
                     Ok(())
                 }
-                _ => Err("a command is a list: the program's absolute path, and its arguments".into()),
+                _ => Err("`command` must be a list: the program's absolute path, then its arguments".into()),
             },
-            _ => Err("it has one of `webhook`, `email` and `command`".into()),
+            _ => Err("a receiver needs exactly one of `webhook`, `email` and `command`".into()),
         }
     }
 
@@ -303,7 +305,7 @@ impl Receiver {
         match (&self.webhook, &self.email, &self.command) {
             (Some(webhook), ..) => match &webhook.url {
                 Text::Plain(url) => masked(url),
-                Text::Secret(_) => "a webhook whose address is a secret".into(),
+                Text::Secret(_) => "a webhook with a secret URL".into(),
             },
             (_, Some(email), _) => format!("mail to {}", email.to.join(", ")),
             (.., Some(command)) => hidden_arguments(command).join(" "),
@@ -315,7 +317,7 @@ impl Receiver {
 impl Webhook {
     fn check(&self) -> Result<(), String> {
         if is_hidden(&self.url) || self.key.as_ref().is_some_and(is_hidden) {
-            return Err(format!("{HIDDEN} stands for what is not shown: write the whole address"));
+            return Err(format!("{HIDDEN} is a placeholder for hidden text: enter the full URL"));
         }
         if let Text::Plain(url) = &self.url {
             check_url(url)?;
@@ -338,12 +340,15 @@ pub(super) fn check_url(url: &str) -> Result<(), String> {
         Some(host) if !host.is_empty() && !url.contains(|c: char| c.is_whitespace() || c.is_control()) => {
             Ok(())
         }
-        _ => Err("the address of a webhook begins with http:// or https:// and a host".into()),
+        _ => Err("a webhook URL must start with http:// or https:// and a host".into()),
     }
 }
 
 fn plain(what: &str) -> String {
-    format!("`{what}` must not stand there itself: name its place, {{\"$secret\": {{\"file\": \"/path\"}}}}")
+    format!(
+        "`{what}` must not be given in plain text: use a secret reference, {{\"$secret\": {{\"file\": \
+     \"/path\"}}}}"
+    )
 }
 
 impl Email {
@@ -351,16 +356,16 @@ impl Email {
         let port =
             self.server.rsplit_once(':').map(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
         if port != Some(true) {
-            return Err(format!("its server `{}` is not host:port", self.server));
+            return Err(format!("the mail server `{}` is not of the form host:port", self.server));
         }
         if matches!(self.password, Some(Text::Plain(_))) {
             return Err(plain("password"));
         }
         if self.user.is_some() != self.password.is_some() {
-            return Err("`user` and `password` belong together".into());
+            return Err("`user` and `password` must be set together".into());
         }
         if self.to.is_empty() || self.to.len() > 50 {
-            return Err("mail goes to 1 to 50 addresses".into());
+            return Err("an email receiver needs 1 to 50 recipients".into());
         }
         let is_address = |address: &&String| {
             let wrong = |c: char| {
@@ -371,7 +376,7 @@ impl Email {
         };
         match std::iter::once(&self.from).chain(&self.to).find(|address| !is_address(address)) {
             None => Ok(()),
-            Some(address) => Err(format!("`{}` is no mail address", address.escape_debug())),
+            Some(address) => Err(format!("`{}` is not a valid email address", address.escape_debug())),
         }
     }
 }
@@ -466,23 +471,20 @@ mod tests {
         assert!(Settings::read(&mail(json!({}))).is_ok());
         for (data, reason) in [
             (json!({ "rule": {} }), "unknown field `rule`"),
-            (json!({ "rules": { "x": {} } }), "no rule `x`"),
-            (json!({ "rules": { "job-failed": { "threshold": 1 } } }), "nothing to count"),
+            (json!({ "rules": { "x": {} } }), "unknown rule `x`"),
+            (json!({ "rules": { "job-failed": { "threshold": 1 } } }), "no threshold"),
             (json!({ "rules": { "job-restarts": { "threshold": -1 } } }), "0 or more"),
             (json!({ "rules": { "job-restarts": { "for": "soon" } } }), "`soon`"),
             (receiver(json!({})), "one of `webhook`"),
             (receiver(json!({ "webhook": { "url": "ftp://x" } })), "http://"),
-            (receiver(json!({ "webhook": { "url": "http://a/******" } })), "not shown"),
+            (receiver(json!({ "webhook": { "url": "http://a/******" } })), "placeholder"),
             (receiver(json!({ "webhook": { "url": "http://a/", "shape": "pagerduty" } })), "routing key"),
-            (
-                receiver(json!({ "webhook": { "url": "http://a/", "key": "hunter2" } })),
-                "must not stand there",
-            ),
+            (receiver(json!({ "webhook": { "url": "http://a/", "key": "hunter2" } })), "in plain text"),
             (receiver(json!({ "command": ["page"] })), "absolute path"),
-            (mail(json!({ "server": "a" })), "not host:port"),
-            (mail(json!({ "user": "u", "password": "hunter2" })), "must not stand there"),
-            (mail(json!({ "user": "u" })), "belong together"),
-            (mail(json!({ "to": ["a@b\r\nBcc: c@d"] })), "no mail address"),
+            (mail(json!({ "server": "a" })), "form host:port"),
+            (mail(json!({ "user": "u", "password": "hunter2" })), "in plain text"),
+            (mail(json!({ "user": "u" })), "set together"),
+            (mail(json!({ "to": ["a@b\r\nBcc: c@d"] })), "not a valid email address"),
         ] {
             let error = Settings::read(&data).expect_err("refused");
             assert!(error.contains(reason) && !error.contains("hunter2"), "{data}: {error}");

@@ -1,6 +1,7 @@
-//! Mail, by SMTP (RFC 5321), with STARTTLS or TLS and AUTH PLAIN or LOGIN.
+//! An SMTP client (RFC 5321) for alert emails, with STARTTLS or TLS, and AUTH PLAIN or LOGIN.
 //!
-//! Invariant: nothing but lines of this module's own reaches the server as a command or a header: users' text is in the body and in encoded words.
+//! Invariant: user text cannot inject SMTP commands or headers. It appears only in the body and in encoded
+//! words.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,17 +21,17 @@ use super::message::{Sender, as_text, summary};
 use super::settings::{Email, Tls};
 use super::state::{Message, Phase};
 
-/// A reply has no more lines, and no longer ones.
+/// Maximum number of lines in a reply.
 const MAX_LINES: usize = 100;
 const MAX_LINE: u64 = 4_096;
 
-/// What this side says of itself.
+/// The greeting that this client sends.
 const EHLO: &str = "EHLO streamkeeper";
 
-/// Bytes of text in one encoded word: with their frame they are no longer than 75 characters.
+/// Bytes of text per encoded word, so that the word with its delimiters fits in 75 characters.
 const WORD: usize = 42;
 
-/// What the server says: a code, and its text.
+/// An SMTP reply: its code and text.
 struct Reply {
     code: u16,
     text: String,
@@ -40,7 +41,7 @@ impl Reply {
     /// For a person.
     fn refusal(&self, what: &str) -> String {
         let text: String = self.text.chars().take(300).collect();
-        format!("{what}: it answers {} {text}", self.code)
+        format!("{what}: the mail server replied {} {text}", self.code)
     }
 }
 
@@ -58,8 +59,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             (&mut self.0).take(MAX_LINE).read_until(b'\n', &mut line).await?;
             let line = String::from_utf8_lossy(&line);
             let code = line.get(..3).and_then(|code| code.parse().ok()).filter(|_| line.ends_with('\n'));
-            let code =
-                code.ok_or_else(|| io::Error::other("it does not speak SMTP, or has closed the connection"))?;
+            let code = code
+                .ok_or_else(|| io::Error::other("the server sent no SMTP reply, or closed the connection"))?;
             let rest = line.get(3..).unwrap_or_default();
             text.extend(
                 rest.get(1..)
@@ -73,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             text.push('\n');
         }
-        Err(io::Error::other("its reply does not end"))
+        Err(io::Error::other("the SMTP reply is too long"))
     }
 
     /// Wants a reply whose code begins with this digit. `what` is told where it is another one.
@@ -106,33 +107,36 @@ pub(super) async fn send(
     sender: &Sender,
     taken: &BTreeSet<usize>,
 ) -> Outcome {
-    let unreachable = |error: io::Error| format!("{} cannot be reached: {error}", email.server);
+    let unreachable = |error: io::Error| format!("cannot connect to {}: {error}", email.server);
     let stream = TcpStream::connect(&email.server).await.map_err(unreachable)?;
     let text = text(email, message, sender);
     match email.tls {
         Tls::None => {
             let mut connection = Connection::new(stream);
-            connection.expect("its greeting", 2).await?;
+            connection.expect("SMTP greeting", 2).await?;
             converse(connection, email, &text, taken).await
         }
         Tls::Always => {
             let mut connection = Connection::new(secured(email, stream).await.map_err(unreachable)?);
-            connection.expect("its greeting", 2).await?;
+            connection.expect("SMTP greeting", 2).await?;
             converse(connection, email, &text, taken).await
         }
         Tls::Starttls => {
             let mut connection = Connection::new(stream);
-            connection.expect("its greeting", 2).await?;
+            connection.expect("SMTP greeting", 2).await?;
             let abilities = connection.say(EHLO, "EHLO", 2).await?.text;
             if !offers(&abilities, "STARTTLS") {
-                return Err("it offers no STARTTLS; `\"tls\": \"none\"` sends without encryption"
-                    .to_owned()
-                    .into());
+                return Err(
+                    "the mail server does not offer STARTTLS; set `\"tls\": \"none\"` to send without \
+                 encryption"
+                        .to_owned()
+                        .into(),
+                );
             }
             connection.say("STARTTLS", "STARTTLS", 2).await?;
             // Whatever comes before the encryption could be anybody's.
             if !connection.0.buffer().is_empty() {
-                return Err("it goes on in plain text after STARTTLS".to_owned().into());
+                return Err("the mail server sent plaintext data after STARTTLS".to_owned().into());
             }
             let stream = secured(email, connection.0.into_inner()).await.map_err(unreachable)?;
             converse(Connection::new(stream), email, &text, taken).await
@@ -163,12 +167,12 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         let ways = abilities.lines().find_map(|line| line.strip_prefix("AUTH ")).unwrap_or_default();
         let knows = |way: &str| ways.split(' ').any(|known| known.eq_ignore_ascii_case(way));
         if knows("LOGIN") && !knows("PLAIN") {
-            connection.say("AUTH LOGIN", "the login", 3).await?;
-            connection.say(&STANDARD.encode(user), "the login", 3).await?;
-            connection.say(&STANDARD.encode(password), "the login", 2).await?;
+            connection.say("AUTH LOGIN", "authentication", 3).await?;
+            connection.say(&STANDARD.encode(user), "authentication", 3).await?;
+            connection.say(&STANDARD.encode(password), "authentication", 2).await?;
         } else {
             let both = STANDARD.encode(format!("\0{user}\0{password}"));
-            connection.say(&format!("AUTH PLAIN {both}"), "the login", 2).await?;
+            connection.say(&format!("AUTH PLAIN {both}"), "authentication", 2).await?;
         }
     }
     connection.say(&format!("MAIL FROM:<{}>", email.from), "the sender", 2).await?;
@@ -322,13 +326,16 @@ mod tests {
         };
         // Those behind it get it, and it is told who does not.
         let (sent, heard) = send(&[("bob", "550 who is that?\r\n")], &[]);
-        assert_eq!(sent, Ok(Some("bob: it answers 550 who is that?".into())));
+        assert_eq!(sent, Ok(Some("bob: the mail server replied 550 who is that?".into())));
         assert!(heard.contains("RCPT TO:<cy>\nDATA\n"), "{heard}");
         // Who may take it later is tried again, alone.
         let (sent, _) = send(&[("bob", "550 who is that?\r\n"), ("cy", "451 later\r\n")], &[]);
         let failure = sent.expect_err("not all have it");
         assert!(failure.is_refused && failure.taken == [0].into(), "{failure:?}");
-        assert_eq!(failure.reason, "bob: it answers 550 who is that?; cy: it answers 451 later");
+        assert_eq!(
+            failure.reason,
+            "bob: the mail server replied 550 who is that?; cy: the mail server replied 451 later"
+        );
         let (sent, heard) = send(&[], &[0, 1]);
         assert_eq!(sent, Ok(None));
         assert!(heard.contains("RCPT TO:<cy>\nDATA\n") && !heard.contains("TO:<ada>"), "{heard}");

@@ -1,6 +1,7 @@
-//! Whether TaskManagers fail to spill state. Pure.
+//! The alert condition for TaskManagers that fail to spill state. Performs no I/O.
 //!
-//! An operator warns each time that it retries a failed spill. All jobs of a TaskManager share the directory, so they share one alert.
+//! An operator warns each time that it retries a failed spill. All jobs of a TaskManager share the directory,
+//! so they share one alert.
 
 use streamkeeper_dataflow::spill::is_spill_failure;
 
@@ -13,7 +14,7 @@ use crate::jobmanager::view::{JobView, NoticeView};
 /// TaskManagers replay their old warnings to a new leader within this time, in milliseconds.
 const REPLAY_MS: i64 = 15_000;
 
-/// Jobs that the alert names.
+/// Maximum number of jobs that the alert lists.
 const MAX_NAMED: usize = 3;
 
 /// `leads_since`: when this leader first looked.

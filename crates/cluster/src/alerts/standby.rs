@@ -1,11 +1,12 @@
-//! Whether anybody leads, as a standby sees it, and whether it is the one to say so.
+//! Lets a standby JobManager detect that there is no leader, and decide whether it is the standby that
+//! reports this.
 
 use std::time::Duration;
 
 use crate::peer::says_that_it_leads;
 use crate::peer::tls::RestTls;
 
-/// How long a leader may take to say that it leads.
+/// How long a leader may take to confirm that it leads.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Whether the JobManager with this REST API says that it leads, which it tells everybody. Blocks.

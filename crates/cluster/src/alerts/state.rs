@@ -1,4 +1,5 @@
-//! What is kept of alerts from leader to leader: which last, and what is still to be told. Small and bounded.
+//! The alert state that is persisted across leader changes: firing alerts and undelivered messages. Its size
+//! is small and bounded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::rules::{Rule, Severity, rule};
 use crate::journal::cut;
 
-/// Texts of alerts are no longer, in bytes.
+/// Maximum length of an alert's text.
 const MAX_TEXT: usize = 300;
 
-/// An alert: a rule that fires for something.
+/// An alert: a rule that fires for one subject.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
     /// The rule's name.
@@ -39,7 +40,7 @@ pub struct Alert {
     pub acknowledged: Option<Person>,
 }
 
-/// The alert that has brought another one about.
+/// The alert that caused another alert.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Follows {
     /// Its rule.
@@ -52,7 +53,7 @@ pub struct Follows {
     pub ended_ms: Option<i64>,
 }
 
-/// Who has done something about an alert.
+/// The user who acted on an alert, with the time and a comment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Person {
     /// The name.
@@ -92,7 +93,7 @@ impl Alert {
     }
 }
 
-/// Which alerts somebody means.
+/// Selects alerts by rule and subject.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Chosen {
@@ -111,7 +112,7 @@ impl Chosen {
     }
 }
 
-/// Nobody is told of these alerts for a time.
+/// Suppresses notifications for the selected alerts until a given time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Silence {
     /// Which.
@@ -122,7 +123,7 @@ pub struct Silence {
     pub by: Person,
 }
 
-/// An alert that somebody has taken for mended though its condition still held.
+/// An alert that a user resolved manually while its condition still held.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mended {
     /// Its rule.
@@ -133,7 +134,7 @@ pub struct Mended {
     pub at_ms: i64,
 }
 
-/// What has become of an alert.
+/// The stage of an alert's life that a notification reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
@@ -145,7 +146,7 @@ pub enum Phase {
     Resolved,
 }
 
-/// A change that is told.
+/// A state change of an alert, to be notified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// What has become of it.
@@ -159,7 +160,7 @@ pub struct Change {
     pub brings: BTreeMap<String, u32>,
 }
 
-/// Changes that are told together.
+/// State changes that are delivered in one notification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// No other message of the cluster has it. Who gets one twice, since a leader died in between, can tell by it.
@@ -173,7 +174,7 @@ pub struct Message {
     pub left_out: u64,
 }
 
-/// All of it.
+/// The complete persistent alert state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct State {

@@ -1,14 +1,14 @@
-//! What the tasks of a job suffer from: one hangs, one has most of the work, or one is too slow for those before it. Pure.
+//! Alert conditions for a job's tasks: a stuck task, data skew, and back pressure. Performs no I/O.
 
 use super::observe::{Seen, called};
 use super::rules::{BACK_PRESSURE, SKEW, TASK_HANGS};
 use super::settings::Settings;
 use crate::jobmanager::view::{JobView, OperatorShape, SubtaskView, VertexView};
 
-/// Rows at which the busiest subtask may have most of them, in a second.
+/// The input rate from which the busiest subtask's share of the rows is meaningful.
 const FEW_ROWS: f64 = 1.0;
 
-/// No batch takes longer, however many of the rows its subtask gets, in milliseconds.
+/// The longest time that one batch is assumed to take, whatever share of the rows its subtask gets.
 const LONGEST_BATCH_MS: u64 = 300_000;
 
 /// Whatever the tasks can be seen to suffer from.
@@ -61,13 +61,14 @@ fn hangs(job: &JobView, settings: &Settings) -> Option<String> {
     let (at, index, call) = hangs.iter().max_by_key(|(.., call)| (call.is_outside, call.ms))?;
     let others = match hangs.len() {
         1 => String::new(),
-        2 => "; another subtask hangs as well".to_owned(),
-        count => format!("; {} other subtasks hang as well", count - 1),
+        2 => "; another subtask is also stuck".to_owned(),
+        count => format!("; {} other subtasks are also stuck", count - 1),
     };
     Some(format!("{}: {} [{index}] has been {}{others}", called(job), job.title(*at), call.sentence()))
 }
 
-/// A subtask that is busy while the others of its task have little to do, since most of the rows are its. Shares are in percent.
+/// A subtask that is busy while its siblings are mostly idle, because it gets most of the rows. Shares are
+/// percentages.
 struct Skewed {
     index: usize,
     load: f64,
@@ -104,10 +105,12 @@ fn skew(job: &JobView, settings: &Settings) -> Option<String> {
     let of_vertex = |(at, vertex): (usize, &VertexView)| {
         let Skewed { index, load, load_of_others, rows } = skewed(vertex, settings)?;
         let key = vertex.subtasks[index].hot_key.as_ref();
-        let key =
-            key.map(|key| format!(": key {} is in {} % of these", key.key, key.percent)).unwrap_or_default();
+        let key = key
+            .map(|key| format!(": key {} accounts for {} % of them", key.key, key.percent))
+            .unwrap_or_default();
         Some(format!(
-            "{}: {} [{index}] is busy {load:.0} % of its time, and the others {load_of_others:.0} %, since {rows:.0} % of the rows are its{key}",
+            "{}: {} [{index}] is busy {load:.0} % of the time, and the others {load_of_others:.0} %, \
+             because it gets {rows:.0} % of the rows{key}",
             called(job),
             job.title(at)
         ))
@@ -115,7 +118,7 @@ fn skew(job: &JobView, settings: &Settings) -> Option<String> {
     job.vertices.iter().enumerate().find_map(of_vertex)
 }
 
-/// A source's own task is full from so much of its time on, in percent: it never waits for input.
+/// A source task that is busy for at least this share of the time is saturated: it never waits for input.
 const FULL: f64 = 90.0;
 
 /// Which operator of a subtask takes how much of its time, in percent, if that is most of what the subtask works.
@@ -139,7 +142,7 @@ fn slow_source(job: &JobView, settings: &Settings) -> Option<String> {
         let is_slow = busy(subtask) >= FULL && at > 0 && share >= settings.threshold(&BACK_PRESSURE).max(1.0);
         is_slow.then(|| {
             format!(
-                "{}: {} could read more: {share:.0} % of its time goes to {}",
+                "{}: {} could read faster: {share:.0} % of its time is spent in {}",
                 called(job),
                 vertex.shape.chain[0].name,
                 operator.in_short()
@@ -181,15 +184,18 @@ fn waits_for_others(job: &JobView, settings: &Settings) -> Option<String> {
             let call = call.map(|call| format!(", {} now", call.sentence())).unwrap_or_default();
             let operator = busiest(slow).and_then(|subtask| slowest(slow, subtask));
             let operator = operator.filter(|_| slow.shape.chain.len() > 1 || call.is_empty());
-            let operator =
-                operator.map(|(_, operator, _)| format!(", most of it with {}", operator.in_short()));
+            let operator = operator.map(|(_, operator, _)| format!(", mostly in {}", operator.in_short()));
             let operator = operator.unwrap_or_default();
-            format!("{}, which is busy {:.0} % of its{operator}{call}", job.title(index), most(slow, busy))
+            format!(
+                "{}, which is busy {:.0} % of the time{operator}{call}",
+                job.title(index),
+                most(slow, busy)
+            )
         }
-        _ => "those behind it".to_owned(),
+        _ => "downstream tasks".to_owned(),
     };
     let name = job.title(at);
-    Some(format!("{}: {name} waits {waits:.0} % of its time for {waits_for}", called(job)))
+    Some(format!("{}: {name} is back-pressured {waits:.0} % of the time by {waits_for}", called(job)))
 }
 
 #[cfg(test)]
@@ -243,7 +249,7 @@ mod tests {
         assert_eq!((skew.len(), skew[0].0), (1, "skew"));
         assert!(
             skew[0].1.contains("v1 [1] is busy 100 %")
-                && skew[0].1.ends_with("90 % of the rows are its: key EWR is in 97 % of these"),
+                && skew[0].1.ends_with("90 % of the rows: key EWR accounts for 97 % of them"),
             "{skew:?}"
         );
         with_load(&mut job, 1, &[(10.0, 0.0, 50.0), (100.0, 0.0, 50.0), (10.0, 0.0, 50.0)]);
@@ -293,7 +299,7 @@ mod tests {
             job.vertices[0].subtasks[0].operators = shares.map(operator).into();
             found(&job)
         };
-        let text = "job hourly (ab): clicks[Source] could read more: 90 % of its time goes to Calc(select=[slow(n)])";
+        let text = "job hourly (ab): clicks[Source] could read faster: 90 % of its time is spent in Calc(select=[slow(n)])";
         assert_eq!(shares([5.0, 90.0, 4.0]), [("back-pressure", text.to_owned())]);
         assert!(shares([60.0, 35.0, 4.0]).is_empty(), "it reads as fast as it can");
     }
@@ -305,7 +311,8 @@ mod tests {
         with_load(&mut job, 1, &[(20.0, 80.0, 10.0)]);
         with_load(&mut job, 2, &[(99.0, 0.0, 10.0)]);
         with_load(&mut job, 3, &[(100.0, 0.0, 10.0)]);
-        let text = "job hourly (ab): v0 waits 95 % of its time for v2, which is busy 99 % of its";
+        let text =
+            "job hourly (ab): v0 is back-pressured 95 % of the time by v2, which is busy 99 % of the time";
         assert_eq!(found(&job), [("back-pressure", text.to_owned())]);
         assert!(look(&job, &Settings::default(), true).is_empty(), "it makes up for what it has missed");
     }

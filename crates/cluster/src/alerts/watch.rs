@@ -1,7 +1,9 @@
-//! The thread that watches: it looks, lets [`Core`] decide, keeps that in ZooKeeper, and has it told.
+//! The alerting thread: observes the cluster, runs [`Core`], persists its state in ZooKeeper, and starts
+//! deliveries.
 //!
-//! Invariant: what the leader tells is in ZooKeeper before it is on its way, and stays there until it has arrived. So a message is lost with no
-//! leader, and sent twice only if one dies between sending it and writing that down.
+//! Invariant: the leader stores a message in ZooKeeper before it sends it, and removes it only after
+//! delivery. A leader failure therefore loses no message, and duplicates one only if the leader dies between
+//! sending it and recording that.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -37,29 +39,30 @@ use crate::jobmanager::view::ClusterView;
 use crate::journal::{Kind, Note};
 use crate::time::now_ms;
 
-/// Pause between two looks at the cluster; longer where a look takes long.
+/// Time between two evaluations. It grows when an evaluation is slow.
 const PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-/// To look at the jobs takes at most one in so many parts of the time.
+/// Evaluating the jobs takes at most 1/N of the time.
 const SHARE: u32 = 20;
 
-/// Pause between two looks at those who stand for election, in milliseconds.
+/// How often the election candidates are read.
 const CANDIDATES_MS: i64 = 2_000;
 
-/// Pause between two questions to ZooKeeper's servers, which may log each, in milliseconds: shorter only if somebody wants to know sooner.
+/// How often the ZooKeeper servers are queried; they may log each query. It is shorter only if the alert
+/// settings need an earlier result.
 const SERVERS_MS: i64 = 30_000;
 
-/// Pause between two looks at disks, in milliseconds.
+/// How often disk usage is checked.
 const DISKS_MS: i64 = 10_000;
 
-/// How long ZooKeeper may take for what is asked of it here.
+/// Timeout of this thread's ZooKeeper requests.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// After so long fewer JobManagers or TaskManagers are how it is, in milliseconds.
+/// After this long, a reduced number of JobManagers or TaskManagers becomes the expected number.
 const FORGET_MS: i64 = 3_600_000;
 
-/// Who has decided what is told.
+/// Which evaluator produced a message: the leader's for an epoch, or this process's local one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum By {
     /// The leader of an epoch.
@@ -79,13 +82,13 @@ pub(super) enum Event {
     Asked(Act, Chosen, Person, Outbox<Done>),
 }
 
-/// The alerts that something was done to.
+/// The alerts that an operator's action affected, or why it failed.
 type Done = std::result::Result<Vec<Alert>, String>;
 
-/// For those who tell the thread something.
+/// Sends events to the alerting thread.
 pub(super) type Events = Outbox<Event>;
 
-/// What this process does as the leader.
+/// The alerting state that this process has only while it leads.
 struct Leading {
     epoch: u64,
     core: Core,
@@ -229,7 +232,7 @@ impl Watch {
                 block_on(async { tokio::time::timeout(PATIENCE, cluster.watch_alert_settings()).await });
             match followed {
                 Ok(Ok(followed)) => self.settings = Some(followed),
-                Ok(Err(error)) => tracing::debug!("the settings of alerts cannot be read: {error}"),
+                Ok(Err(error)) => tracing::debug!("cannot read the alert settings: {error}"),
                 Err(_) => {}
             }
         }
@@ -245,7 +248,7 @@ impl Watch {
             match Settings::read(&document.data) {
                 Ok(settings) => shown.settings = Arc::new(settings),
                 Err(reason) => {
-                    tracing::warn!("revision {revision} of the alerts' settings is ignored: {reason}");
+                    tracing::warn!("ignoring revision {revision} of the alert settings: {reason}");
                     shown.problem = Some(format!("revision {revision} is ignored: {reason}"));
                     return;
                 }
@@ -274,7 +277,7 @@ impl Watch {
                 self.answer_ms = took.as_secs_f64() * 1e3;
                 self.candidates = candidates.into_iter().map(|candidate| candidate.id).collect();
             }
-            Ok(Err(error)) => tracing::debug!("the candidates cannot be read: {error}"),
+            Ok(Err(error)) => tracing::debug!("cannot read the election candidates: {error}"),
             Err(_) => self.answer_ms = PATIENCE.as_secs_f64() * 1e3,
         }
     }
@@ -292,7 +295,7 @@ impl Watch {
             let _ = events.send(Event::Servers(ask(&options)));
         });
         if let Err(error) = asking {
-            tracing::warn!("ZooKeeper's servers are not asked: {error}");
+            tracing::warn!("cannot query the ZooKeeper servers: {error}");
         }
     }
 
@@ -317,7 +320,7 @@ impl Watch {
             let _ = events.send(Event::Disks(disk.into_iter().collect()));
         });
         if let Err(error) = looking {
-            tracing::warn!("the disk of the checkpoints is not looked at: {error}");
+            tracing::warn!("cannot check the checkpoint disk: {error}");
             self.looked_at_disks = Some(now);
         }
     }
@@ -348,7 +351,7 @@ impl Watch {
                 }
             }
             Ok(Ok(None)) => self.leading = None,
-            Ok(Err(error)) => tracing::debug!("what is known of alerts cannot be read: {error}"),
+            Ok(Err(error)) => tracing::debug!("cannot read the alert state: {error}"),
             Err(_) => {}
         }
     }
@@ -364,10 +367,10 @@ impl Watch {
         if let Some(expected) = leading.core.fewer(&TASKMANAGER_LOST, workers as u64, FORGET_MS, now) {
             let lost = match leading.machines.lost(expected - workers as u64) {
                 names if names.is_empty() => String::new(),
-                names => format!("; the last to go: {names}"),
+                names => format!("; last lost: {names}"),
             };
             let are = if workers == 1 { "TaskManager is" } else { "TaskManagers are" };
-            let text = format!("{workers} {are} there, and there were {expected}{lost}");
+            let text = format!("{workers} {are} connected, down from {expected}{lost}");
             of_cluster(&TASKMANAGER_LOST, text);
         }
         let managers = self.candidates.len();
@@ -382,7 +385,7 @@ impl Watch {
             );
         }
         if self.answer_ms >= settings.threshold(&ZOOKEEPER_LATENCY).max(1.0) {
-            of_cluster(&ZOOKEEPER_LATENCY, format!("ZooKeeper takes {:.0} ms to answer", self.answer_ms));
+            of_cluster(&ZOOKEEPER_LATENCY, format!("ZooKeeper takes {:.0} ms to respond", self.answer_ms));
         }
         if let Some((file, at)) = first_to_expire(&self.options.certificates) {
             let days = (at - now) as f64 / 86_400_000.0;
@@ -408,7 +411,7 @@ impl Watch {
             self.is_led = true;
             if !self.is_connected() {
                 let why = trouble.unwrap_or_else(|| "has no connection to ZooKeeper".into());
-                return cause(&ZOOKEEPER_LOST, format!("{me}, which leads, {why}"));
+                return cause(&ZOOKEEPER_LOST, format!("the leader {me} {why}"));
             }
             return trouble.map_or_else(Vec::new, |why| cause(&ZOOKEEPER_REFUSES, format!("{me} {why}")));
         }
@@ -430,7 +433,7 @@ impl Watch {
         }
         let last = if led.is_empty() { String::new() } else { format!("; the last one was {led}") };
         let why = trouble.map(|why| format!("; {me} {why}")).unwrap_or_default();
-        cause(&NO_LEADER, format!("no JobManager leads{last}{why}"))
+        cause(&NO_LEADER, format!("there is no leading JobManager{last}{why}"))
     }
 
     fn take(&mut self, event: Event) {
@@ -460,14 +463,16 @@ impl Watch {
 
     fn act(&mut self, act: Act, chosen: &Chosen, by: &Person) -> Done {
         let now = now_ms();
-        let leading =
-            self.leading.as_mut().ok_or("it does not lead, or has no connection to ZooKeeper yet")?;
+        let leading = self
+            .leading
+            .as_mut()
+            .ok_or("this JobManager is not the leader, or is not connected to ZooKeeper yet")?;
         let mut alerts = leading.core.handle(act, chosen, by, now)?;
         if act == Act::Resolve {
             let change = |alert: &Alert| Change {
                 phase: Phase::Resolved,
                 alert: Alert {
-                    text: format!("{} (taken for mended by {})", alert.text, by.name),
+                    text: format!("{} (resolved manually by {})", alert.text, by.name),
                     ..alert.clone()
                 },
                 at_ms: now,
@@ -484,7 +489,9 @@ impl Watch {
         let is_kept = self.leading.as_ref().is_some_and(|leading| *leading.core.state() == leading.kept);
         for (asks, done) in std::mem::take(&mut self.done) {
             let unkept = || {
-                Err("it holds here, and ZooKeeper has not taken it yet: the next leader will not know".into())
+                Err("the change is in effect on this JobManager, but is not stored in ZooKeeper yet: it \
+                 will be lost if the leader changes"
+                    .into())
             };
             // Whoever asked may have gone.
             let _ = asks.send(done.and_then(|alerts| if is_kept { Ok(alerts) } else { unkept() }));
@@ -504,7 +511,7 @@ impl Watch {
                     leading.document = Some(document);
                 }
                 Ok(Err(error)) => {
-                    return tracing::debug!("what is known of alerts is not written yet: {error}");
+                    return tracing::debug!("cannot store the alert state yet: {error}");
                 }
                 Err(_) => return,
             }
@@ -552,7 +559,7 @@ impl Watch {
                     });
                     if let Err(error) = sending {
                         way.is_busy = false;
-                        tracing::warn!("no thread sends an alert: {error}");
+                        tracing::warn!("cannot start a thread to deliver an alert: {error}");
                     }
                 }
             }

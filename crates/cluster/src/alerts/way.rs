@@ -1,21 +1,21 @@
-//! The way to a receiver: when one that has not taken a message is tried again. Pure.
+//! Retry and backoff for the delivery of alert messages to one receiver. Performs no I/O.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::deliver::Failure;
 
-/// The first and the longest pause before a receiver that is away is tried again, in milliseconds.
+/// The first delay before an unreachable receiver is retried.
 const RETRY_MS: i64 = 1_000;
 const MAX_RETRY_MS: i64 = 300_000;
 
-/// A message that a receiver refuses so often is given up.
+/// A message is dropped after a receiver has rejected it this many times.
 const MAX_REFUSALS: u32 = 5;
 
-/// What it is to hear again after so long, if it forgets what it does not hear, in milliseconds.
+/// How often firing alerts are resent to a receiver that expires them otherwise.
 const REMIND_MS: i64 = 60_000;
 
-/// The id of a message that is not kept, since another one like it comes soon.
+/// The id of a periodic resend, which is not persisted because another one follows soon.
 pub(super) const REMINDER: u64 = 0;
 
 #[derive(Debug, Default)]
@@ -73,15 +73,15 @@ impl Way {
             Err(failure) => (failure, false),
         };
         if self.error.as_ref() != Some(&reason) {
-            let then = if is_done { "others have it" } else { "it is tried again" };
-            tracing::warn!("{receiver} does not get alert message {message}: {reason}; {then}");
+            let then = if is_done { "the other recipients got it" } else { "retrying" };
+            tracing::warn!("cannot deliver alert message {message} to {receiver}: {reason}; {then}");
         }
         self.error = Some(reason);
         self.failures += 1;
         self.refusals += u32::from(is_refused);
         if is_done || self.refusals >= MAX_REFUSALS {
             if !is_done {
-                tracing::error!("{receiver} refuses alert message {message}, which is given up");
+                tracing::error!("dropping alert message {message}: {receiver} keeps rejecting it");
             }
             (self.failures, self.refusals, self.not_before) = (0, 0, 0);
             return true;

@@ -1,7 +1,7 @@
-//! What the configuration says of TLS and of who may use the REST API.
+//! Configuration of TLS and of REST API authentication.
 //!
-//! Keys are Flink's: `security.ssl.internal.*` between the cluster's processes, `security.ssl.rest.*` for the REST API and its clients, and
-//! `security.ssl.*` for both where they say nothing of their own.
+//! The keys follow Flink: `security.ssl.internal.*` applies between the cluster's processes,
+//! `security.ssl.rest.*` to the REST API and its clients, and `security.ssl.*` is the fallback for both.
 
 use std::path::PathBuf;
 
@@ -16,13 +16,13 @@ use crate::error::{Error, Result};
 
 const STORE_TYPE: Kind = Kind::OneOf(&["JKS", "PKCS12", "PEM"]);
 
-/// Where clients find who they are: `env:NAME` or `file:PATH`.
+/// The key that locates a client's credentials: `env:NAME` or `file:PATH`.
 pub const LOGIN: &str = "security.rest.login";
 
-/// Where a secret is that all hosts of a cluster have: `env:NAME` or `file:PATH`.
+/// The key that locates the secret shared by all hosts of a cluster: `env:NAME` or `file:PATH`.
 pub const HOSTS_SECRET: &str = "security.hosts.secret";
 
-/// A shorter one could be guessed.
+/// Minimum length of the shared secret. A shorter one could be guessed.
 const MIN_SECRET_BYTES: usize = 16;
 
 /// What all hosts of a cluster know and strangers do not, if the configuration names it. Nobody is shown it: others follow from it.
@@ -33,95 +33,101 @@ pub fn hosts_secret(config: &Config) -> Result<Option<Plain>> {
     let Some(place) = config.get(HOSTS_SECRET) else { return Ok(None) };
     let fail = |reason: &dyn std::fmt::Display| Error::HostsSecret(reason.to_string());
     let reference = Reference::from_reference(place);
-    let reference = reference.ok_or_else(|| fail(&"it is neither env:NAME nor file:PATH"))?;
+    let reference = reference.ok_or_else(|| fail(&"expected env:NAME or file:PATH"))?;
     let secret = reference.resolve(None).map_err(|error| fail(&error))?;
     let secret = Plain::new(secret.expose().trim());
     match secret.expose().len() < MIN_SECRET_BYTES {
         true => Err(fail(&format!(
-            "{place} holds less than {MIN_SECRET_BYTES} characters; make one with `openssl rand -hex 32`"
+            "{place} contains fewer than {MIN_SECRET_BYTES} characters; generate a secret with \
+             `openssl rand -hex 32`"
         ))),
         false => Ok(Some(secret)),
     }
 }
 
-/// TLS and logins.
+/// The TLS and authentication settings.
 pub const SETTINGS: &[Setting] = &[
     setting("security.ssl.internal.enabled", Kind::Boolean, "false", "TLS between the cluster's processes"),
     setting("security.ssl.internal.cert", Kind::Text, "", "the process's certificate, in PEM"),
-    setting("security.ssl.internal.key", Kind::Text, "", "its key, in PEM"),
-    setting("security.ssl.internal.ca", Kind::Text, "", "the authorities that it trusts, in PEM"),
-    setting("security.ssl.internal.crl", Kind::Text, "", "lists of revoked certificates, in PEM"),
+    setting("security.ssl.internal.key", Kind::Text, "", "the certificate's private key, in PEM"),
+    setting("security.ssl.internal.ca", Kind::Text, "", "trusted CA certificates, in PEM"),
+    setting("security.ssl.internal.crl", Kind::Text, "", "certificate revocation lists, in PEM"),
     setting(
         "security.ssl.internal.keystore",
         Kind::Text,
         "",
-        "certificate and key as Flink has them, in JKS, PKCS12 or PEM",
+        "key store with the certificate and key, as in Flink: JKS, PKCS12 or PEM",
     )
     .otherwise("`security.ssl.keystore`"),
-    setting("security.ssl.internal.keystore-type", STORE_TYPE, "", "the format of that key store").otherwise("told from the file"),
+    setting("security.ssl.internal.keystore-type", STORE_TYPE, "", "the format of that key store")
+        .otherwise("detected from the file"),
     setting("security.ssl.internal.keystore-password", Kind::Text, "", "the password of that key store")
-    .otherwise("`security.ssl.keystore-password`"),
+        .otherwise("`security.ssl.keystore-password`"),
     setting("security.ssl.internal.key-password", Kind::Text, "", "the password of the key in it")
-    .otherwise("`security.ssl.key-password`"),
+        .otherwise("`security.ssl.key-password`"),
     setting(
         "security.ssl.internal.truststore",
         Kind::Text,
         "",
-        "the authorities as Flink has them, in JKS, PKCS12 or PEM",
+        "trust store with the CA certificates, as in Flink: JKS, PKCS12 or PEM",
     )
     .otherwise("`security.ssl.truststore`"),
-    setting("security.ssl.internal.truststore-type", STORE_TYPE, "", "the format of that trust store").otherwise("told from the file"),
+    setting("security.ssl.internal.truststore-type", STORE_TYPE, "", "the format of that trust store")
+        .otherwise("detected from the file"),
     setting("security.ssl.internal.truststore-password", Kind::Text, "", "the password of that trust store")
-    .otherwise("`security.ssl.truststore-password`"),
+        .otherwise("`security.ssl.truststore-password`"),
     setting(
         "security.ssl.internal.cert.fingerprint",
         Kind::Text,
         "",
-        "SHA-1 of the only certificate that is taken from the other side",
+        "certificate pinning: the SHA-1 fingerprint of the only peer certificate that is accepted",
     ),
     setting("security.ssl.rest.enabled", Kind::Boolean, "false", "TLS for the REST API and its clients"),
     setting(
         "security.ssl.rest.authentication-enabled",
         Kind::Boolean,
         "false",
-        "clients of the REST API must show a certificate",
+        "mutual TLS: REST clients must present a certificate",
     ),
     setting("security.ssl.rest.cert", Kind::Text, "", "the process's certificate, in PEM"),
-    setting("security.ssl.rest.key", Kind::Text, "", "its key, in PEM"),
-    setting("security.ssl.rest.ca", Kind::Text, "", "the authorities that it trusts, in PEM"),
-    setting("security.ssl.rest.crl", Kind::Text, "", "lists of revoked certificates, in PEM"),
+    setting("security.ssl.rest.key", Kind::Text, "", "the certificate's private key, in PEM"),
+    setting("security.ssl.rest.ca", Kind::Text, "", "trusted CA certificates, in PEM"),
+    setting("security.ssl.rest.crl", Kind::Text, "", "certificate revocation lists, in PEM"),
     setting(
         "security.ssl.rest.keystore",
         Kind::Text,
         "",
-        "certificate and key as Flink has them, in JKS, PKCS12 or PEM",
+        "key store with the certificate and key, as in Flink: JKS, PKCS12 or PEM",
     )
     .otherwise("`security.ssl.keystore`"),
-    setting("security.ssl.rest.keystore-type", STORE_TYPE, "", "the format of that key store").otherwise("told from the file"),
+    setting("security.ssl.rest.keystore-type", STORE_TYPE, "", "the format of that key store")
+        .otherwise("detected from the file"),
     setting("security.ssl.rest.keystore-password", Kind::Text, "", "the password of that key store")
-    .otherwise("`security.ssl.keystore-password`"),
-    setting("security.ssl.rest.key-password", Kind::Text, "", "the password of the key in it").otherwise("`security.ssl.key-password`"),
+        .otherwise("`security.ssl.keystore-password`"),
+    setting("security.ssl.rest.key-password", Kind::Text, "", "the password of the key in it")
+        .otherwise("`security.ssl.key-password`"),
     setting(
         "security.ssl.rest.truststore",
         Kind::Text,
         "",
-        "the authorities as Flink has them, in JKS, PKCS12 or PEM",
+        "trust store with the CA certificates, as in Flink: JKS, PKCS12 or PEM",
     )
     .otherwise("`security.ssl.truststore`"),
-    setting("security.ssl.rest.truststore-type", STORE_TYPE, "", "the format of that trust store").otherwise("told from the file"),
+    setting("security.ssl.rest.truststore-type", STORE_TYPE, "", "the format of that trust store")
+        .otherwise("detected from the file"),
     setting("security.ssl.rest.truststore-password", Kind::Text, "", "the password of that trust store")
-    .otherwise("`security.ssl.truststore-password`"),
+        .otherwise("`security.ssl.truststore-password`"),
     setting(
         "security.ssl.rest.cert.fingerprint",
         Kind::Text,
         "",
-        "SHA-1 of the only certificate that is taken from the other side",
+        "certificate pinning: the SHA-1 fingerprint of the only peer certificate that is accepted",
     ),
     setting(
         "security.ssl.keystore",
         Kind::Text,
         "",
-        "the key store of both parts, where they have none of their own",
+        "the fallback key store for internal and REST connections",
     ),
     setting("security.ssl.keystore-password", Kind::Text, "", "the password of that key store"),
     setting("security.ssl.key-password", Kind::Text, "", "the password of the key in that key store"),
@@ -129,69 +135,70 @@ pub const SETTINGS: &[Setting] = &[
         "security.ssl.truststore",
         Kind::Text,
         "",
-        "the trust store of both parts, where they have none of their own",
+        "the fallback trust store for internal and REST connections",
     ),
     setting("security.ssl.truststore-password", Kind::Text, "", "the password of that trust store"),
     setting("security.ssl.protocol", Kind::OneOf(&["TLSv1.2", "TLSv1.3"]), "", "").otherwise("both"),
-    setting(
-        "security.ssl.algorithms",
-        Kind::Text,
-        "",
-        "cipher suites, by Java's names",
-    )
-    .otherwise("all that are safe"),
+    setting("security.ssl.algorithms", Kind::Text, "", "cipher suites, by their Java names")
+        .otherwise("all secure suites"),
     setting(
         "security.ssl.verify-hostname",
         Kind::Boolean,
         "true",
-        "whether a server's certificate must be for its host",
+        "whether a server's certificate must match its host name",
     ),
-    setting("security.rest.users", Kind::Text, "", "the file of users, which `streamkeeper user` writes"),
+    setting("security.rest.users", Kind::Text, "", "the users file, which `streamkeeper user` maintains"),
     setting(
         LOGIN,
         Kind::Secret,
         "",
-        "of a client: where its `user:password` or token is, as `file:PATH` or `env:NAME`",
+        "for clients: the location of `user:password` or a token, as `file:PATH` or `env:NAME`",
     ),
-    setting("security.rest.oidc.issuer", Kind::Text, "", "whose tokens are taken, by its URL"),
-    setting("security.rest.oidc.audience", Kind::Text, "streamkeeper", "how tokens name this cluster"),
     setting(
-        "security.rest.oidc.keys",
+        "security.rest.oidc.issuer",
         Kind::Text,
         "",
-        "a file or URL with the keys that sign tokens (JWKS)",
-    )
-    .otherwise("the issuer's"),
+        "the URL of the OIDC issuer whose tokens (JWT) are accepted",
+    ),
+    setting("security.rest.oidc.audience", Kind::Text, "streamkeeper", "the audience that tokens must name"),
+    setting("security.rest.oidc.keys", Kind::Text, "", "a file or URL with the keys that sign tokens (JWKS)")
+        .otherwise("the issuer's"),
     setting(
         "security.rest.oidc.ca",
         Kind::Text,
         "",
-        "the authorities by which the issuer is judged",
+        "CA certificates that verify the issuer's TLS certificate",
     )
     .otherwise("the system's"),
-    setting("security.rest.oidc.role-claim", Kind::Text, "role", "where a token has its user's role"),
+    setting(
+        "security.rest.oidc.role-claim",
+        Kind::Text,
+        "role",
+        "the token claim that holds the user's role",
+    ),
     setting(
         "security.rest.oidc.roles",
         Kind::Checked(|roles| parse_roles(roles).map(drop)),
         "",
-        "which role a value there means, as `NAME=ROLE,NAME=ROLE`",
+        "maps claim values to roles, as `NAME=ROLE,NAME=ROLE`",
     )
-    .otherwise("the role itself"),
+    .otherwise("the value is the role's name"),
     setting(
         HOSTS_SECRET,
         Kind::Secret,
         "",
-        "where the secret is that all hosts of a cluster have, as `file:PATH` or `env:NAME`: it keeps other hosts away from the keepers \
-         of `--hosts`, and the login for ZooKeeper and the key for passwords in SQL follow from it ([cluster.md](cluster.md#three-hosts))",
+        "the location of the secret shared by all hosts, as `file:PATH` or `env:NAME`. It keeps \
+         other hosts out of the `--hosts` ensemble; the ZooKeeper credentials and the encryption key \
+         for passwords in SQL are derived from it ([cluster.md](cluster.md#three-hosts))",
     ),
     setting(
         "security.rest.audit-log",
         Kind::Text,
         "",
-        "the audit log; `none`: there is none. `env.log.max-file-bytes` is the size of a file; up to 100 files of the last 90 days stay, \
-         and `env.log.max` older ones",
+        "path of the audit log; `none` disables it. Files rotate at `env.log.max-file-bytes`; up to \
+         100 files of the last 90 days are retained, and `env.log.max` older ones",
     )
-    .otherwise("beside the log"),
+    .otherwise("in the log directory"),
 ];
 
 /// Whether a key is for the process that has it alone, and never sent with a job: passwords are among them.
@@ -206,7 +213,7 @@ pub fn is_own(key: &str) -> bool {
     key.starts_with("security.") && !KEPT.contains(&key)
 }
 
-/// What a client of the REST API says of itself.
+/// The credentials that a REST client sends.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login(String);
 
@@ -397,7 +404,7 @@ impl ClusterConfig {
         let Some(place) = self.0.get(LOGIN) else { return Ok(None) };
         let fail = |reason: String| Error::RestLogin(reason);
         let reference = Reference::from_reference(place);
-        let reference = reference.ok_or_else(|| fail("it is neither env:NAME nor file:PATH".into()))?;
+        let reference = reference.ok_or_else(|| fail("expected env:NAME or file:PATH".into()))?;
         let plain = reference.resolve(None).map_err(|error| fail(error.to_string()))?;
         Self::login_of(plain.expose()).map(Some)
     }
@@ -409,7 +416,7 @@ impl ClusterConfig {
     pub fn login_of(text: &str) -> Result<Login> {
         let text = text.trim_end_matches(['\r', '\n']);
         if text.is_empty() || text.contains(char::is_control) {
-            return Err(Error::RestLogin("it must hold user:password, or a token, on one line".into()));
+            return Err(Error::RestLogin("expected user:password, or a token, on one line".into()));
         }
         Ok(Login::of(text))
     }
@@ -423,8 +430,7 @@ fn missing(part: &str, name: &str) -> Error {
 fn parse_roles(text: &str) -> std::result::Result<Vec<(String, Role)>, String> {
     let parts = text.split(',').filter(|part| !part.trim().is_empty());
     let role = |part: &str| {
-        let (name, role) =
-            part.rsplit_once('=').ok_or("it must be NAME=ROLE, with commas between several")?;
+        let (name, role) = part.rsplit_once('=').ok_or("expected a comma-separated list of NAME=ROLE")?;
         Ok((name.trim().to_owned(), role.parse()?))
     };
     parts.map(role).collect()

@@ -1,4 +1,4 @@
-//! What jobs need of the checkpoint directories, by their documents in ZooKeeper.
+//! Determines from the jobs' ZooKeeper documents which checkpoints and files are still needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -11,14 +11,14 @@ use streamkeeper_dataflow::config::without_scheme;
 
 use crate::jobmanager::documents::AssignmentDetails;
 
-/// A lineage, and the directory that it is in.
+/// A checkpoint lineage, and the directory that contains it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) directory: PathBuf,
     pub(super) lineage: String,
 }
 
-/// What is needed of a lineage.
+/// The checkpoints and files of a lineage that a job still needs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Claim {
     /// A job that it is of.
@@ -51,18 +51,18 @@ impl Claim {
                     self.kept.remove(&checkpoint);
                     continue;
                 }
-                Ok(None) => format!("checkpoint {checkpoint} is gone"),
+                Ok(None) => format!("checkpoint {checkpoint} is missing"),
                 Err(reason) => reason,
             };
             // It may name files of others.
             all_read = false;
-            self.untouchable = Some(format!("a checkpoint that is needed is damaged: {reason}"));
+            self.untouchable = Some(format!("a required checkpoint is corrupt: {reason}"));
         }
         all_read
     }
 }
 
-/// What is needed of a lineage, as a JobManager tells it.
+/// The checkpoints of a lineage that a job still needs, as a JobManager reports them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Need {
@@ -134,7 +134,7 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<Place, Claim>) {
     let begun = pointer.is_some_and(|pointer| pointer.latest().is_some());
     let unclear = [JobPart::Spec, JobPart::Assignment, JobPart::Checkpoint].into_iter().any(damaged);
     let why = match (begun, unclear) {
-        (_, true) => Some("its job has documents that cannot be read"),
+        (_, true) => Some("its job has unreadable documents"),
         (false, false) => Some("its job has not completed a checkpoint yet"),
         (true, false) => None,
     };
@@ -153,7 +153,7 @@ fn claim(id: &str, job: &Job, claims: &mut BTreeMap<Place, Claim>) {
         _ => {
             // Whatever directory it is in.
             let place = Place { directory: PathBuf::new(), lineage: id.to_owned() };
-            add(place, &[], Some(0), Some("its job was not placed yet"));
+            add(place, &[], Some(0), Some("its job has not been scheduled yet"));
         }
     }
     let configuration = job.spec.as_ref().map(|spec| &spec.value.configuration);

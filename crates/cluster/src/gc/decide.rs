@@ -1,7 +1,7 @@
-//! Which checkpoints are orphans.
+//! Decides which checkpoints are orphans that can be deleted.
 //!
-//! Invariant: what a pointer names, or reaches, or may still come to name, is no orphan; neither is what is of no job of the cluster,
-//! unless it is named.
+//! Invariant: a checkpoint is not an orphan if a job's checkpoint pointer names it, reaches it, or may still
+//! come to name it. Neither is one that belongs to no job of this cluster, unless the user names its lineage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,10 +9,11 @@ use std::path::PathBuf;
 use super::claims::{Claim, Place};
 use super::files::Found;
 
-/// What a running job has above its latest checkpoint is in flight, unless it is older than this, milliseconds.
+/// A running job's checkpoint that is newer than its latest completed one counts as in progress, up to this
+/// age.
 pub(super) const IN_FLIGHT_MS: i64 = 60 * 60 * 1000;
 
-/// What becomes of it.
+/// The garbage collector's classification of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// No job needs it: it can go.
@@ -23,7 +24,7 @@ pub enum Verdict {
     Unclear,
 }
 
-/// Files of a checkpoint that no job needs, or of an unknown run.
+/// The files of a checkpoint that no job needs, or that belongs to an unknown run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// The run that it is of.
@@ -65,7 +66,7 @@ fn decide_one(
     let claim = claims.get(&found.place).or(untouchable);
     let (verdict, reason) = match claim {
         None if named.contains(&found.place.lineage) => (Verdict::Orphan, "named by --lineage".to_owned()),
-        None => (Verdict::Unknown, "of no job of this cluster".to_owned()),
+        None => (Verdict::Unknown, "belongs to no job of this cluster".to_owned()),
         Some(claim) => judge(found, claim, untouchable, now_ms)?,
     };
     let below = |name: &str| format!("chk-{}/{name}", found.checkpoint);
@@ -104,14 +105,14 @@ fn judge(
         return Some((Verdict::Unclear, reason.clone()));
     }
     let complete = found.files.iter().any(|file| file.name == "_metadata");
-    let what = if complete { "complete, but of no pointer" } else { "half written" };
+    let what = if complete { "complete, but unreferenced" } else { "incomplete" };
     match claim.live_from {
         Some(latest) if found.checkpoint > latest => {
             let newest = found.files.iter().map(|file| file.modified_ms).chain([found.modified_ms]).max();
             let age = now_ms.saturating_sub(newest.unwrap_or(i64::MAX));
             (age > IN_FLIGHT_MS).then(|| (Verdict::Orphan, format!("{what}, and older than an hour")))
         }
-        Some(_) => Some((Verdict::Orphan, format!("{what}, below the latest"))),
+        Some(_) => Some((Verdict::Orphan, format!("{what}, and older than the latest checkpoint"))),
         None => Some((Verdict::Orphan, format!("{what}; its job has ended"))),
     }
 }

@@ -1,4 +1,5 @@
-//! The files of checkpoint directories: `<directory>/<lineage>/chk-<id>/<file>`. Whatever else is there is nobody's business here.
+//! Lists and deletes the files of checkpoint directories: `<directory>/<lineage>/chk-<id>/<file>`. Anything
+//! else in them is ignored.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,7 +13,7 @@ use streamkeeper_files::path::is_remote;
 
 use super::claims::Place;
 
-/// What is of one checkpoint.
+/// The files found for one checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Found {
     pub(super) place: Place,
@@ -23,7 +24,7 @@ pub(super) struct Found {
     pub(super) modified_ms: i64,
 }
 
-/// One of its files.
+/// One file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct File {
     pub(super) name: String,

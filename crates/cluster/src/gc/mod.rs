@@ -1,15 +1,15 @@
-//! Orphaned checkpoints: what leaders that were killed have left behind, found and removed.
+//! Garbage collection of orphaned checkpoints, such as those that a killed leader left behind.
 //!
-//! What is in the checkpoint directories is listed first, and what ZooKeeper says of the jobs is read afterwards: so whatever was
-//! completed meanwhile is known to be needed. Pointers never go back, so what no pointer names below the latest checkpoint is never
-//! needed again.
+//! The directories are listed before the jobs' documents are read from ZooKeeper, so a checkpoint that
+//! completes in between is known to be needed. Checkpoint pointers only advance, so an unreferenced
+//! checkpoint older than the latest one is never needed again.
 //!
-//! - `files`: what is in the directories, and its removal
-//! - `claims`: what the jobs need, by their documents
-//! - `owners`: which lineages of ended jobs another cluster has claimed since
-//! - `decide`: which checkpoints are orphans (pure)
-//! - `restorable`: what new jobs can begin with
-//! - `sweep`: the leader does it by itself
+//! - `files`: lists and deletes files
+//! - `claims`: what the jobs still need, according to their documents
+//! - `owners`: lineages of ended jobs that another cluster has claimed since
+//! - `decide`: which checkpoints are orphans (no I/O)
+//! - `restorable`: checkpoints and savepoints from which a new job can start
+//! - `sweep`: the leader's periodic collection
 
 mod claims;
 mod decide;
@@ -34,10 +34,10 @@ pub(crate) use self::sweep::sweep;
 use crate::error::{Error, Result};
 use crate::time::now_ms;
 
-/// How often it is looked what jobs need, when some of it cannot be read.
+/// How many times the jobs' needs are read when some of them are unreadable.
 const LOOKS: usize = 5;
 
-/// Where to look, and what may go.
+/// Which directories to scan, and what may be deleted.
 #[derive(Debug, Clone, Default)]
 pub struct GcOptions {
     /// Checkpoint directories, beside those that the jobs' documents name.

@@ -1,4 +1,5 @@
-//! What a new job can begin with: complete savepoints and checkpoints in their directories, whoever made them.
+//! Lists the complete savepoints and checkpoints from which a new job can be restored, whichever job wrote
+//! them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,10 +9,10 @@ use streamkeeper_files::disk::{self, Kind};
 
 use super::files::{self, modified_ms};
 
-/// What makes it complete, written last.
+/// The file that is written last, and marks a checkpoint as complete.
 const METADATA: &str = "_metadata";
 
-/// A savepoint or a checkpoint.
+/// A complete savepoint or checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restorable {
     /// Its directory.

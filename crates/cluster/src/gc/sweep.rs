@@ -1,7 +1,8 @@
-//! The leader removes by itself what killed processes and ended jobs have left in the checkpoint directories.
+//! The leader's periodic garbage collection of files that killed processes and ended jobs left in the
+//! checkpoint directories.
 //!
-//! Invariant: nothing goes that `streamkeeper gc --yes` would leave, nor what may be a checkpoint in progress. Where the directories cannot be read from
-//! here, nothing happens.
+//! Invariant: it deletes nothing that `streamkeeper gc --yes` would keep, and no checkpoint that may be in
+//! progress. It does nothing if the leader cannot read the directories.
 
 use std::path::Path;
 
@@ -22,9 +23,13 @@ pub(crate) fn sweep(cluster: &Cluster, directory: &Path) -> Result<()> {
     }
     let failed = remove(&orphans);
     let bytes: u64 = orphans.iter().map(|finding| finding.bytes).sum();
-    tracing::info!("removed what was left of {} checkpoints that no job needs, {bytes} bytes", orphans.len());
+    tracing::info!("deleted the files of {} orphaned checkpoints, {bytes} bytes", orphans.len());
     if let Some((path, reason)) = failed.iter().next() {
-        tracing::warn!("{} files of them stay, {} among them: {reason}", failed.len(), path.display());
+        tracing::warn!(
+            "cannot delete {} files of orphaned checkpoints, including {}: {reason}",
+            failed.len(),
+            path.display()
+        );
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! The catalog as a JobManager knows it: what ZooKeeper holds, without what is not valid.
+//! The JobManager's cache of the catalog in ZooKeeper, without invalid objects.
 //!
-//! Invariant: what the planner finds fault with changes nothing: the last good content stays in force, as long as this process lives.
+//! Invariant: a change that the planner rejects has no effect. The last valid content stays in effect for the
+//! lifetime of this process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +15,16 @@ use crate::error::{Error, Result};
 use crate::journal::{Journal, Kind, Note};
 use crate::planner::Planner;
 
-/// Pause before the catalog is followed anew.
+/// Delay before the catalog watch is re-established.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// How long is waited until the catalog is known, or a change is seen.
+/// How long to wait until the catalog is loaded, or a change becomes visible.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Changes that are written down at once; of more, the catalog tells.
+/// Maximum number of changes that are recorded in the journal at once.
 const MAX_NOTES: usize = 100;
 
-/// Follows the catalog until the last clone is dropped.
+/// Watches and caches the catalog until the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct CatalogKeeper {
     store: CatalogStore,
@@ -32,7 +33,7 @@ pub(super) struct CatalogKeeper {
     _task: Arc<Spawned>,
 }
 
-/// What ZooKeeper holds, and what is in force.
+/// The catalog as stored in ZooKeeper, and the validated version that is in effect.
 #[derive(Clone)]
 struct Known {
     raw: Arc<Catalog>,
@@ -110,7 +111,7 @@ async fn keep(
                     sender.send_replace(Some(Known { raw, good: Arc::new(good) }));
                     match followed.changed().await {
                         Ok(now) => raw = now,
-                        Err(error) => break tracing::debug!("{error}; it is followed anew"),
+                        Err(error) => break tracing::debug!("{error}; re-establishing the watch"),
                     }
                 }
             }
@@ -132,9 +133,9 @@ fn notes(before: &Catalog, now: &Catalog, good_before: &Catalog, good: &Catalog)
     for (database, name, object) in now.objects() {
         let what = format!("{:?} {database}.{name}", object.value.kind).to_lowercase();
         match before.get(database, name) {
-            None => changed(what, "it was made".into()),
+            None => changed(what, "created".into()),
             Some(old) if old.version != object.version => {
-                changed(what, format!("it was altered, version {}", object.version));
+                changed(what, format!("altered, version {}", object.version));
             }
             Some(_) => {}
         }
@@ -142,14 +143,14 @@ fn notes(before: &Catalog, now: &Catalog, good_before: &Catalog, good: &Catalog)
     for (database, name, object) in
         before.objects().filter(|(database, name, _)| now.get(database, name).is_none())
     {
-        changed(format!("{:?} {database}.{name}", object.value.kind).to_lowercase(), "it was dropped".into());
+        changed(format!("{:?} {database}.{name}", object.value.kind).to_lowercase(), "dropped".into());
     }
     let has = |catalog: &Catalog, name: &str| catalog.databases().any(|(database, _)| database == name);
     for (name, _) in now.databases().filter(|(name, _)| !has(before, name)) {
-        changed(format!("database {name}"), "it was made".into());
+        changed(format!("database {name}"), "created".into());
     }
     for (name, _) in before.databases().filter(|(name, _)| !has(now, name)) {
-        changed(format!("database {name}"), "it was dropped".into());
+        changed(format!("database {name}"), "dropped".into());
     }
     let known: Vec<_> = good_before.problems().collect();
     for (object, problem) in good.problems().filter(|problem| !known.contains(problem)).take(MAX_NOTES) {
@@ -182,14 +183,9 @@ mod tests {
         let wrong = [(("db".to_owned(), "c".to_owned()), "no such connector".to_owned())];
         let good = now.without(wrong.into(), &before);
         let told = format!("{:?}", notes(&before, &now, &before, &good));
-        for expected in [
-            "table db.c",
-            "it was made",
-            "table db.b",
-            "it was dropped",
-            "CatalogRefused",
-            "no such connector",
-        ] {
+        for expected in
+            ["table db.c", "created", "table db.b", "dropped", "CatalogRefused", "no such connector"]
+        {
             assert!(told.contains(expected), "{expected}: {told}");
         }
         assert!(!told.contains("secret") && !told.contains("db.a"), "{told}");

@@ -1,4 +1,4 @@
-//! Something that the leader does from time to time, on a thread of its own.
+//! A background task that runs periodically, on its own thread, while this JobManager leads.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::handle::JobManagerHandle;
 use crate::error::{Error, Result};
 
-/// It is done until this is dropped.
+/// A handle to a periodic task. Dropping it stops the task.
 pub(super) struct Chore(#[expect(dead_code, reason = "ends with this")] mpsc::Sender<()>);
 
 impl Chore {

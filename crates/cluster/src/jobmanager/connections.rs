@@ -1,7 +1,8 @@
-//! The leader's connections to TaskManagers.
+//! The leader's RPC connections to TaskManagers.
 //!
-//! Invariant: nothing is sent by a connection before its TaskManager has registered and the masters that may have sent orders by an
-//! earlier one are replaced: an order never arrives after one before it was lost.
+//! Invariant: nothing is sent on a connection until its TaskManager has registered, and all job masters that
+//! may have used an earlier connection have been replaced. So a command never arrives after an earlier one
+//! was lost.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -12,7 +13,7 @@ use crate::lock::lock;
 use crate::rpc::connection::Connection;
 use crate::rpc::message::{Command, FromLeader};
 
-/// The connections of one epoch.
+/// The TaskManager connections of one leader epoch.
 pub(crate) struct Connections {
     epoch: u64,
     open: Mutex<BTreeMap<WorkerId, Open>>,

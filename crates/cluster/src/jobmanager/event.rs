@@ -1,4 +1,4 @@
-//! What the JobManager's thread is told, and how it greets those who connect.
+//! The events of the JobManager's main thread, and the handshake with incoming RPC connections.
 
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ use crate::rpc::message::{FromTaskManager, Hello, Role, STRANGER, Welcome};
 use crate::rpc::server::{OnHello, answer};
 use crate::rpc::stream::Stream;
 
-/// What the thread is told. A number first is the epoch that it belongs to.
+/// An event for the main thread. A leading number is the epoch that the event belongs to.
 pub(crate) enum Event {
     /// How this JobManager stands.
     Election(ElectionEvent),
@@ -65,7 +65,7 @@ pub(crate) enum Event {
     Stop,
 }
 
-/// The epoch in which this JobManager leads, for those who greet.
+/// The epoch in which this JobManager leads, if any, shared with the handshake threads.
 pub(crate) type Leading = Arc<Mutex<Option<u64>>>;
 
 /// Greets TaskManagers and standbys. Whoever says that he is a TaskManager gets jobs, with their passwords: with a key, he has to show that he has it
@@ -86,9 +86,9 @@ pub(crate) fn on_hello(leading: Leading, events: Sender<Event>, key: Option<Clus
     Arc::new(move |hello: Hello, mut stream: Stream| {
         let epoch = *lock(&leading);
         let refusal = match (&hello.role, epoch) {
-            (_, None) => "this JobManager does not lead".to_owned(),
+            (_, None) => "this JobManager is not the leader".to_owned(),
             (Role::TaskManager { epoch: known, .. }, Some(mine)) if *known > mine => {
-                format!("this JobManager leads in epoch {mine}, which has ended")
+                format!("this JobManager's leader epoch {mine} is outdated")
             }
             (role, Some(_)) if is_stranger(role) => STRANGER.to_owned(),
             (_, Some(epoch)) => {

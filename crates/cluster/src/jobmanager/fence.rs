@@ -1,12 +1,12 @@
-//! What keeps a master that was replaced from doing anything more.
+//! Fencing: prevents a replaced job master from taking any further action.
 //!
-//! Invariant: once [`Fence::close`] has returned, its master sends no order any more; and a checkpoint whose outcome it does not know
-//! is not taken for failed, since the master hears of its own end first.
+//! Invariant: once [`Fence::close`] has returned, the job master sends no more commands. It does not treat a
+//! checkpoint with an unknown outcome as failed, because it learns of its own termination first.
 
 use crate::lock::lock;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// The fence around one master.
+/// The fence of one job master.
 #[derive(Debug, Default)]
 pub(crate) struct Fence {
     closed: Mutex<bool>,

@@ -1,5 +1,5 @@
-//! What a JobManager learns from ZooKeeper: its own standing, who leads, the TaskManagers and the jobs. Always in the background, and
-//! anew when it has ended.
+//! The JobManager's ZooKeeper watches: its election status, the leader, the TaskManagers and the jobs. They
+//! run in the background, and are re-established when they end.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use tokio::sync::mpsc;
 use super::event::Event;
 use crate::error::Result;
 
-/// Pause before what has ended is followed anew.
+/// Delay before a watch is re-established.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Leaders to depose that wait to be.
+/// Maximum number of queued requests to depose a leader.
 const DEPOSED: usize = 16;
 
-/// Followed until this is dropped; the candidature ends with it, too.
+/// The running watches. Dropping this stops them, and withdraws from the election.
 pub(super) struct Following {
     _tasks: Vec<Spawned>,
     depose: mpsc::Sender<String>,
@@ -53,21 +53,21 @@ pub(super) fn follow(
     let tasks = vec![
         spawn(stand(cluster.clone(), candidate, events.clone(), deposed))?,
         spawn(each(
-            "see who leads",
+            "watch the leader",
             cluster.clone(),
             events.clone(),
             |c| async move { c.watch_leader().await },
             |leader| leader.as_ref().clone().map(Event::Leader),
         ))?,
         spawn(each(
-            "see the TaskManagers",
+            "watch the TaskManagers",
             cluster.clone(),
             events.clone(),
             |c| async move { c.watch_task_managers().await },
             |members| Some(Event::TaskManagers(members)),
         ))?,
         spawn(each(
-            "see the jobs",
+            "watch the jobs",
             cluster.clone(),
             events,
             |c| async move { c.watch_jobs().await },
@@ -86,7 +86,7 @@ async fn stand(
     cluster.made().await;
     let mut election = match Election::start(cluster, candidate) {
         Ok(election) => election,
-        Err(error) => return tracing::error!("the JobManager cannot stand for election: {error}"),
+        Err(error) => return tracing::error!("the JobManager cannot join the leader election: {error}"),
     };
     loop {
         tokio::select! {
@@ -122,7 +122,7 @@ async fn each<T, F>(
                     }
                     match followed.changed().await {
                         Ok(now) => shown = now,
-                        Err(error) => break tracing::warn!("{error}; it is followed anew"),
+                        Err(error) => break tracing::warn!("{error}; re-establishing the watch"),
                     }
                 }
             }

@@ -1,4 +1,5 @@
-//! What REST and the command line do with a JobManager. Everything blocks; nothing is to be called on a thread of an async runtime.
+//! The JobManager's in-process API, used by the REST API and the CLI. All calls block, so do not call them on
+//! an async runtime's thread.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -37,13 +38,15 @@ use crate::tables::Marker;
 use crate::tables::directory::Directory;
 use crate::time::now_ms;
 
-/// A spec that is replaced, or replaces one: the old one is kept in the assignment, whose document has other things to hold as well.
+/// Maximum size of the old and of the new spec in an upgrade. The old one is stored in the assignment, which
+/// holds other data too.
 const MAX_UPGRADE_BYTES: usize = 192 << 10;
 
-/// How often it is looked at a job's latest checkpoint that is gone when it is read.
+/// How many times to retry reading a job's latest checkpoint if it was deleted in the meantime.
 const MAX_LOOKS: usize = 10;
 
-/// A JobManager, for those in its process who use it. Any JobManager can submit and cancel: the leader sees it in ZooKeeper.
+/// An in-process handle to a JobManager. Any JobManager can submit and cancel jobs, because the leader sees
+/// the change in ZooKeeper.
 #[derive(Clone)]
 pub struct JobManagerHandle {
     id: String,
@@ -142,7 +145,7 @@ impl JobManagerHandle {
             let planned = self.planner.plan(&spec).map_err(|error| fail(error.reason))?;
             if planned.graph.results.is_some() {
                 return Err(fail(
-                    "a query keeps its parallelism: cancel it, and run it at another one".into(),
+                    "a query cannot be rescaled: cancel it, and run it again with another parallelism".into(),
                 ));
             }
         }
@@ -166,10 +169,13 @@ impl JobManagerHandle {
                 None
             }
             (Some(old), _) => Some(format!(
-                "job {job} keeps {}: its next version is a CREATE OR ALTER MATERIALIZED TABLE of that name",
+                "job {job} refreshes the materialized table {}: upgrade it with a CREATE OR ALTER \
+                 MATERIALIZED TABLE of that name",
                 old.table
             )),
-            (None, Some(_)) if known.spec.is_some() => Some(format!("job {job} keeps no materialized table")),
+            (None, Some(_)) if known.spec.is_some() => {
+                Some(format!("job {job} does not refresh a materialized table"))
+            }
             (None, _) => None,
         };
         match reason {
@@ -190,7 +196,7 @@ impl JobManagerHandle {
         // Of one that has ended the store says so below.
         if let Some(old) = known.spec.as_ref().map(|spec| &spec.value) {
             if old.kind != JobKind::Sql || wanted.spec.kind != JobKind::Sql {
-                return Err(fail("only SQL can be replaced: a compiled program is started anew".into()));
+                return Err(fail("only SQL jobs can be upgraded: restart a compiled program instead".into()));
             }
             let is_done =
                 view.as_ref().and_then(|view| view.upgrade.as_ref()).is_none_or(|last| last.has_ended());
@@ -205,9 +211,10 @@ impl JobManagerHandle {
             self.check_state(&store, &id, &planned.graph, allow)?.map_err(fail)?;
             let bytes = |spec: &JobSpec| serde_json::to_vec(spec).map_or(usize::MAX, |text| text.len());
             if bytes(old).max(bytes(&wanted.spec)) > MAX_UPGRADE_BYTES {
-                let limit = format!("a spec that is replaced has at most {MAX_UPGRADE_BYTES} bytes");
+                let limit = format!("a job spec in an upgrade can have at most {MAX_UPGRADE_BYTES} bytes");
                 return Err(fail(format!(
-                    "{limit}, old and new: stop the job with a savepoint, and go on from that"
+                    "{limit}, both old and new: stop the job with a savepoint, and start the new \
+                     version from it"
                 )));
             }
         }
@@ -340,7 +347,7 @@ impl JobManagerHandle {
         }
         let outcome = savepoint::dispose(savepoint).map(|()| 0).map_err(|error| match error {
             streamkeeper_dataflow::Error::CheckpointRead { location, reason } => {
-                format!("savepoint {location} is not deleted: {reason}")
+                format!("cannot delete savepoint {location}: {reason}")
             }
             other => other.to_string(),
         });
@@ -403,15 +410,19 @@ fn check_claim(store: &JobStore, path: &Path) -> std::result::Result<(), String>
     let Ok(Found::Checkpoint(at)) = find(path) else { return Ok(()) };
     let in_use = |by: &str| {
         Err(format!(
-            "checkpoint {} cannot be claimed: {by} has not ended, and may need it; start without --claim \
-             (execution.state-recovery.claim-mode), which leaves it alone",
+            "checkpoint {} cannot be claimed: {by} has not ended, and may need it; start without \
+             --claim (execution.state-recovery.claim-mode), which leaves it untouched",
             path.display()
         ))
     };
     if at.is_of_a_run() {
         let is_alive =
             CheckpointStorage::directory(&at.directory, &at.lineage).and_then(|run| run.has_live_owner());
-        return if is_alive.map_err(|error| error.to_string())? { in_use("its run") } else { Ok(()) };
+        return if is_alive.map_err(|error| error.to_string())? {
+            in_use("the run that wrote it")
+        } else {
+            Ok(())
+        };
     }
     let place = CheckpointPlace { directory: at.directory, lineage: at.lineage };
     let owner = LineageOwner::read(&place)

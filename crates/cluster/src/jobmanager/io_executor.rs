@@ -1,6 +1,6 @@
-//! The threads on which a leader does what may block: ZooKeeper, a disk or a database may give no answer, and a plan may take its time.
+//! The leader's thread pool for blocking work: ZooKeeper, disk and database calls, and planning.
 //!
-//! Invariant: what is to be done for a job is done in order, and waits for nothing that is done for others.
+//! Invariant: the work of one job runs in order, and does not wait for the work of other jobs.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex};
 use crate::job_id::JobId;
 use crate::lock::lock;
 
-/// Something that may block.
+/// A closure that may block.
 pub(crate) type Work = Box<dyn FnOnce() + Send>;
 
-/// Jobs that something is done for at once. Others wait, should so many hang.
+/// Maximum number of jobs whose work runs concurrently. If that many hang, the others wait.
 const MAX_THREADS: usize = 32;
 
-/// Does one thing after the other for each job. Threads end when there is nothing left to do.
+/// Runs each job's work sequentially. Threads exit when they run out of work.
 pub(crate) struct IoExecutor(Inner);
 
 enum Inner {
@@ -90,7 +90,7 @@ impl IoExecutor {
         let shared = queues.clone();
         let thread = std::thread::Builder::new().name("jobmanager-io".into()).spawn(move || serve(&shared));
         if let Err(error) = thread {
-            tracing::warn!("the system gives no thread, so others wait: {error}");
+            tracing::warn!("cannot start an I/O thread, so the work stays queued: {error}");
             serve(queues);
         }
     }
@@ -102,7 +102,7 @@ fn serve(queues: &Mutex<Queues>) {
         loop {
             let Some(work) = lock(queues).next(job) else { break };
             if catch_unwind(AssertUnwindSafe(work)).is_err() {
-                tracing::error!(%job, "what was to be done for the job has panicked");
+                tracing::error!(%job, "background work for the job panicked");
             }
         }
     }

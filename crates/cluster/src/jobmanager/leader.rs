@@ -1,4 +1,5 @@
-//! What a JobManager has while it leads: a dispatcher that decides, and the masters, connections and threads by which it is done.
+//! The state of a JobManager while it leads: the dispatcher, and the job masters, connections and threads
+//! that execute its effects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -184,7 +185,7 @@ impl Leader {
             context.tell(Event::Dead(worker));
         };
         if let Err(error) = std::thread::Builder::new().name("probe".into()).spawn(probe) {
-            tracing::warn!("whether a TaskManager is dead is not found out: {error}");
+            tracing::warn!("cannot probe whether a TaskManager is dead: {error}");
         }
     }
 }

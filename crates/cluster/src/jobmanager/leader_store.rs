@@ -1,6 +1,7 @@
-//! What a leader reads and writes in ZooKeeper. A simulation has another one in its place.
+//! The leader's reads and writes in ZooKeeper, behind a trait that the simulation also implements.
 //!
-//! Invariant: a write that returns `Ok` was done while its epoch was the last one; with [`StoreError::Deposed`] nobody here has to know.
+//! Invariant: a write that returns `Ok` happened while its epoch was the latest. After
+//! [`StoreError::Deposed`], the caller does not need to know the outcome.
 
 use std::future::Future;
 
@@ -9,10 +10,10 @@ use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobSpec
 use streamkeeper_coordination::{Error, Result as Coordinated};
 use streamkeeper_zookeeper::{Error as ZkError, block_on};
 
-/// For whoever asks why it takes so long.
-const WHAT: &str = "write what the leader has to";
+/// The name of the operation, for diagnostics when it is blocked.
+const WHAT: &str = "write the leader's updates";
 
-/// Why something was not read or written.
+/// Why a read or write failed.
 #[derive(Debug)]
 pub(crate) enum StoreError {
     /// Somebody else leads, or this process is being stopped.
@@ -21,7 +22,8 @@ pub(crate) enum StoreError {
     Refused(Error),
 }
 
-/// The documents of jobs, for the leader of one epoch. All calls block until their outcome is known, or this leads no more.
+/// The job documents, as the leader of one epoch accesses them. Every call blocks until its outcome is known
+/// or leadership is lost.
 pub(crate) trait LeaderStore: Send + Sync {
     /// The epoch.
     fn epoch(&self) -> u64;

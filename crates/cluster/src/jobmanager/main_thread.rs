@@ -1,4 +1,4 @@
-//! The JobManager's thread: it stands for election, watches the leader, or is the leader.
+//! The JobManager's main thread: takes part in the election, and acts as a standby or as the leader.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ use crate::rpc::message::{Command, FromLeader, FromTaskManager, Role};
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::time::monotonic_ms;
 
-/// Standbys that are connected at most; later ones wait for the session's timeout.
+/// Maximum number of connected standbys. Further ones detect a dead leader only by its session timeout.
 const MAX_STANDBYS: usize = 64;
 
-/// What the thread works with.
+/// The settings and services of the main thread.
 pub(super) struct Setup {
     pub(super) id: String,
     /// Where this JobManager listens, as others reach it.
@@ -112,7 +112,7 @@ impl MainThread {
                 Err(RecvTimeoutError::Timeout) => self.turn(None),
             }
         }
-        self.step_down("the process is being stopped");
+        self.step_down("the process is shutting down");
         self.record(Note::new(Kind::JobmanagerStopped).subject(&self.setup.id));
     }
 
@@ -149,7 +149,7 @@ impl MainThread {
             Event::WatchBroken(epoch, address) => self.standby.broken(epoch, address),
             Event::LeaderDead(epoch) => {
                 if let Some(leader) = self.leader_document.as_ref().filter(|leader| leader.epoch == epoch) {
-                    let reason = format!("nobody listens at its port {}; it is deposed", leader.rpc_address);
+                    let reason = format!("its port {} refuses connections; deposing it", leader.rpc_address);
                     self.record(Note::new(Kind::LeaderDead).subject(&leader.leader).reason(reason));
                     self.following.depose(leader.leader.clone());
                 }
@@ -206,19 +206,20 @@ impl MainThread {
                 self.grant(Arc::new(leadership));
             }
             ElectionEvent::Suspended => {
-                let reason = "ZooKeeper cannot be reached: nothing is written there, everything else goes on";
+                let reason =
+                    "ZooKeeper is unreachable: writes to it are suspended, everything else continues";
                 self.record(Note::new(Kind::ZookeeperSuspended).reason(reason));
                 self.suspended = true;
                 return dispatcher::Event::Suspended;
             }
             ElectionEvent::Resumed => {
-                self.record(Note::new(Kind::ZookeeperResumed).reason("this JobManager leads as before"));
+                self.record(Note::new(Kind::ZookeeperResumed).reason("this JobManager is still the leader"));
                 self.suspended = false;
                 return dispatcher::Event::Resumed;
             }
             ElectionEvent::Revoked => {
                 self.step_down(
-                    "the leadership was revoked: its session is gone, or somebody else has taken it",
+                    "leadership was revoked: the ZooKeeper session ended, or another JobManager took over",
                 );
             }
         }
@@ -229,10 +230,10 @@ impl MainThread {
     fn led_before(&self) -> String {
         match self.leader_document.as_ref().filter(|leader| leader.epoch > 0) {
             Some(leader) if leader.leader != self.setup.id => {
-                format!("{} led in epoch {}", leader.leader, leader.epoch)
+                format!("{} was the leader in epoch {}", leader.leader, leader.epoch)
             }
             Some(_) => String::new(),
-            None => "nobody led before".into(),
+            None => "no previous leader".into(),
         }
     }
 
@@ -275,7 +276,7 @@ impl MainThread {
         self.granted = None;
         self.standbys.clear();
         if let Some(leader) = self.leader.take() {
-            let reason = format!("{why}; the tasks run on");
+            let reason = format!("{why}; tasks keep running");
             let epoch = format!("epoch {}", leader.epoch());
             self.record(Note::new(Kind::LeadershipLost).subject(epoch).reason(reason));
             self.setup.journal.set_epoch(0);
@@ -289,7 +290,7 @@ impl MainThread {
         // other in turn.
         let is_first = self.leader_document.is_none();
         if is_first && leader.leader != self.setup.id && leader.rpc_address == self.setup.rpc_address {
-            let reason = "this process listens at its port: it is deposed";
+            let reason = "this process now listens on its port; deposing it";
             self.record(Note::new(Kind::LeaderDead).subject(&leader.leader).reason(reason));
             self.following.depose(leader.leader.clone());
         }
@@ -318,7 +319,7 @@ impl MainThread {
                     move |event| drop(events.send(Event::Rpc(epoch, worker.clone(), number, event)));
                 match Connection::open(stream, times, &heartbeat, on_event) {
                     Ok(connection) => leader.connected(id, number, connection),
-                    Err(error) => tracing::warn!("TaskManager {id} has connected, but {error}"),
+                    Err(error) => tracing::warn!("cannot set up the connection of TaskManager {id}: {error}"),
                 }
             }
             Role::Standby { id } => {
@@ -329,7 +330,7 @@ impl MainThread {
                 match Connection::open(stream, times, &heartbeat, |_: connection::Event<FromTaskManager>| ())
                 {
                     Ok(connection) => self.standbys.push(connection),
-                    Err(error) => tracing::warn!("standby {id} has connected, but {error}"),
+                    Err(error) => tracing::warn!("cannot set up the connection of standby {id}: {error}"),
                 }
             }
         }

@@ -1,6 +1,7 @@
-//! The masters of a leader's jobs, each on a thread of its own.
+//! The leader's job masters, each on its own thread.
 //!
-//! Invariant: a job has one master at a time. One that is replaced sends nothing any more once [`Masters::replace`] has returned.
+//! Invariant: a job has one master at a time. A replaced master sends nothing once [`Masters::replace`] has
+//! returned.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use super::fence::Fence;
 use super::job::messages::MasterId;
 use crate::job_id::JobId;
 
-/// A master that nobody has taken yet: it is abandoned if nobody does.
+/// A job master that the leader has not taken over yet. It is abandoned if this is dropped.
 pub(crate) struct StartedMaster(Option<JobHandle>);
 
 impl StartedMaster {
@@ -28,7 +29,7 @@ impl Drop for StartedMaster {
     }
 }
 
-/// All of them.
+/// The job masters, by job.
 #[derive(Default)]
 pub(crate) struct Masters(BTreeMap<JobId, Master>);
 

@@ -1,25 +1,28 @@
-//! A JobManager: a candidate for leadership, and while it leads, the dispatcher of all jobs.
+//! The JobManager: a leader candidate and, while it leads, the dispatcher of all jobs.
 //!
-//! Every JobManager keeps a warm copy of what ZooKeeper holds, and a port. A standby keeps a connection to the leader: when that breaks
-//! and the leader's port refuses connections, its process is dead, and the standby deposes it instead of waiting for its session to
-//! end. A new leader reads the jobs, hears from the TaskManagers what they have of them, and starts a master for each, which adopts
-//! what runs. When it leads no more it abandons its masters, and all tasks run on.
+//! Every JobManager keeps a warm copy of the data in ZooKeeper, and an open RPC port. A standby keeps a
+//! connection to the leader. If that breaks and the leader's port refuses connections, the leader is dead,
+//! and the standby deposes it without waiting for its session to expire. A new leader reads the jobs,
+//! collects task inventories from the TaskManagers, and starts a job master per job, which adopts the running
+//! tasks. On losing leadership it abandons its job masters, and all tasks keep running.
 //!
-//! What is decided is pure, and below what is done. Each line uses only lines below it:
+//! Decision logic performs no I/O, and is layered below the code that does. Each line uses only the lines
+//! below it:
 //!
-//! - `chore`: what the leader does from time to time; `tables`: the jobs of materialized tables, as the catalog changes; `rerun`: a job that has ended, again
-//! - `handle`: what REST and the command line do with a JobManager; `catalog`: tables and views, without what is not valid
-//! - `main_thread`: the thread that all events come to; `follow`: what it learns from ZooKeeper; `standby`: the watch on the leader
-//! - `overview`: what can be seen of a cluster, made from what the thread knows
-//! - `leader`: what a JobManager has while it leads; it carries out what `dispatcher` decides
-//! - `job_master`: starting and ending the masters of jobs, on a thread that may block, and what a master works with
-//! - `event`: what the thread is told; `masters`, with a `fence` around each; `connections` to TaskManagers; `io_executor`, `services`: threads and
-//!   disks; `leader_store`: what a leader writes to ZooKeeper
-//! - `dispatcher`: a leader's jobs and TaskManagers, pure: events in, effects out
-//! - `job`: one job and its phases, pure
-//! - `slot_manager`: TaskManagers that a leader can count on, and their slots, pure
-//! - [`view`]: what can be seen, pure
-//! - `documents`: a job's documents in ZooKeeper, pure
+//! - `chore`: the leader's periodic tasks; `tables`: refresh jobs of materialized tables; `rerun`: reruns of
+//!   ended jobs
+//! - `handle`: the API for REST and the CLI; `catalog`: the cache of valid tables and views
+//! - `main_thread`: the event loop; `follow`: ZooKeeper watches; `standby`: leader failure detection
+//! - `overview`: builds the cluster view from the main thread's state
+//! - `leader`: the state of a leading JobManager; executes the effects of `dispatcher`
+//! - `job_master`: starts and finalizes job masters on blocking threads, and provides their services
+//! - `event`: the main thread's events; `masters`, each with a `fence`; `connections` to TaskManagers;
+//!   `io_executor`, `services`: threads and storage; `leader_store`: the leader's ZooKeeper writes
+//! - `dispatcher`: the state machine of jobs and TaskManagers (no I/O from here on)
+//! - `job`: one job and its phases
+//! - `slot_manager`: available TaskManagers and their slots
+//! - [`view`]: read-only views of the cluster
+//! - `documents`: a job's ZooKeeper documents
 
 mod catalog;
 mod chore;
@@ -80,10 +83,10 @@ use crate::rpc::server::Server;
 use crate::rpc::stream::RpcTls;
 use crate::tables::directory::{Credentials, Directory};
 
-/// Between two looks for jobs that no materialized table names.
+/// How often the leader looks for refresh jobs that no materialized table references.
 const UNNAMED_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How a JobManager is run.
+/// The options of a JobManager.
 #[derive(Clone)]
 pub struct JobManagerOptions {
     /// Its name; its incarnation is put behind it.
@@ -141,7 +144,8 @@ impl JobManagerOptions {
     }
 }
 
-/// A JobManager of this process. Dropping it ends it; its session is closed when nobody else has a handle to it.
+/// A JobManager in this process. Dropping it stops it. Its ZooKeeper session is closed when the last handle
+/// to the session is dropped.
 pub struct JobManager {
     handle: JobManagerHandle,
     events: mpsc::Sender<Event>,
@@ -205,14 +209,14 @@ impl JobManager {
             let sweep = move |handle: &JobManagerHandle| gc::sweep(handle.cluster(), &checkpoints);
             chores.push(Chore::start(
                 &handle,
-                "checkpoints that no job needs are not removed",
+                "cannot delete orphaned checkpoints",
                 options.gc_interval,
                 sweep,
             )?);
         }
         chores.push(Chore::start(
             &handle,
-            "jobs that no materialized table names are not cancelled",
+            "cannot cancel refresh jobs that no materialized table references",
             UNNAMED_INTERVAL,
             tables,
         )?);

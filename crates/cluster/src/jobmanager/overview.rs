@@ -1,4 +1,4 @@
-//! From what a JobManager knows to what can be seen of it.
+//! Builds the read-only cluster view from a JobManager's state.
 
 use streamkeeper_coordination::election::LeaderDocument;
 use streamkeeper_coordination::jobs::{Job, JobState, JobsView};
@@ -14,7 +14,7 @@ use super::view::{
 use crate::job_id::JobId;
 use crate::time::{monotonic_ms, now_ms};
 
-/// What a JobManager knows.
+/// The JobManager state from which a cluster view is built.
 pub(super) struct Overview<'a> {
     pub(super) leader: Option<&'a LeaderDocument>,
     pub(super) task_managers: Option<&'a TaskManagers>,

@@ -1,4 +1,4 @@
-//! A job that has ended and is run again, from where its last checkpoint left off: another job, with the same spec.
+//! Reruns an ended job from its last checkpoint, as a new job with the same spec.
 
 use streamkeeper_coordination::jobs::{JobKind, JobState, JobStore, Submitted};
 use streamkeeper_zookeeper::block_on;
@@ -20,16 +20,17 @@ impl JobManagerHandle {
         let Some(result) = known.result.map(|result| result.value) else { return Err(Error::StillRuns(job)) };
         let Some(spec) = kept(&result) else {
             let reason = match (result.state, result.kind) {
-                (JobState::Finished, _) => "it has finished, and has nothing left to do",
+                (JobState::Finished, _) => "it finished successfully, so there is nothing to rerun",
                 (_, JobKind::Sql) => {
-                    "its script is not kept any more: submit that again, with --from-savepoint and the checkpoint"
+                    "its script was not retained: submit the script again, with --from-savepoint and \
+                     the checkpoint"
                 }
-                _ => "it is a compiled program, which is started anew with --from-checkpoint",
+                _ => "it is a compiled program: restart it with --from-checkpoint",
             };
             return Err(Error::InvalidJob { job: result.name, reason: reason.into() });
         };
         if let Some(Marker { table, .. }) = Marker::of(&spec) {
-            let reason = format!("ALTER MATERIALIZED TABLE {table} RESUME goes on with it");
+            let reason = format!("resume it with ALTER MATERIALIZED TABLE {table} RESUME");
             return Err(Error::InvalidJob { job: result.name, reason });
         }
         let pointer = &result.checkpoint;

@@ -1,4 +1,4 @@
-//! What a leader has of its process: threads, and where checkpoints are. A simulation has another one in its place.
+//! Abstracts the leader's threads and checkpoint storage, so that the simulation can replace them.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::io_executor::IoExecutor;
 use crate::lineage_owner::LineageOwner;
 use crate::planner::CheckpointPlace;
 
-/// The process of a leader.
+/// The threads and checkpoint storage that a leader uses.
 pub(crate) trait Services: Send + Sync {
     /// What does a leader's work that may block, in order.
     fn io_executor(&self) -> IoExecutor;
@@ -38,7 +38,7 @@ pub(crate) trait Services: Send + Sync {
     fn start_master(&self, setup: MasterSetup) -> std::result::Result<JobHandle, Error>;
 }
 
-/// Threads and directories.
+/// The production implementation: real threads and directories.
 pub(crate) struct Threads;
 
 impl Services for Threads {

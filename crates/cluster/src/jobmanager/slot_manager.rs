@@ -1,8 +1,9 @@
-//! Which TaskManagers a leader can count on, and which slots are taken: a pure state machine.
+//! The slot manager: a pure state machine that tracks available TaskManagers and reserved slots.
 //!
-//! Invariants: a TaskManager is lost once, when its connection has broken and it has not come back within [`RETURN_MS`], or sooner
-//! when its process is known to be dead. What is reserved on it is reserved until then; no more slots are given out than there are.
-//! A leader that cannot reach ZooKeeper loses nobody for silence: it may be the one that is cut off, and could not place tasks anyway.
+//! Invariants: a TaskManager is declared lost once, when its connection has broken and it has not reconnected
+//! within [`RETURN_MS`], or sooner if its process is known to be dead. Its slots stay reserved until then,
+//! and slots are never overcommitted. A leader that cannot reach ZooKeeper times out no TaskManager: it may
+//! itself be partitioned, and could not place tasks anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,14 +12,14 @@ use streamkeeper_dataflow::executor::order::{Worker, WorkerId};
 use crate::job_id::JobId;
 use crate::placement::{Candidate, place, rebalance};
 
-/// How long a TaskManager whose connection broke may take to come back.
+/// How long a disconnected TaskManager may take to reconnect.
 pub(crate) const RETURN_MS: u64 = 3000;
 
-/// How long it may take once the leader reaches ZooKeeper again: an attempt to connect that began while the network was cut fails
-/// after three seconds, and another one follows.
+/// How long it may take once the leader reaches ZooKeeper again. A connection attempt that began during the
+/// partition fails after three seconds, and is then retried.
 pub(crate) const RETURN_AFTER_OUTAGE_MS: u64 = 4000;
 
-/// A TaskManager that has registered.
+/// A registered TaskManager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Member {
     /// Its id and the end of its exchange.
@@ -29,7 +30,7 @@ pub(crate) struct Member {
     pub(crate) lost_at: Option<u64>,
 }
 
-/// The state machine.
+/// Tracks available TaskManagers and reserved slots.
 #[derive(Debug, Default)]
 pub(crate) struct SlotManager {
     members: BTreeMap<WorkerId, Member>,

@@ -1,7 +1,7 @@
-//! A standby's watch on the leader: a connection that breaks when the leader's process dies.
+//! Leader failure detection by a standby, through a connection that breaks when the leader's process dies.
 //!
-//! Invariant: a leader is called dead only when its host says that nobody listens at its port. One that does not answer at all may be
-//! alive, and is left to its session's timeout.
+//! Invariant: a leader is declared dead only if its host refuses connections to its port. A leader that does
+//! not respond at all may be alive, and is left to its session timeout.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::rpc::message::{FromLeader, FromTaskManager, Hello, MIN_PROTOCOL, Role
 use crate::rpc::server::connect;
 use crate::rpc::stream::{RpcTls, Stream};
 
-/// Pause before the leader is tried again.
+/// Delay before reconnecting to the leader.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// The watch on one leader at a time.
+/// Monitors one leader at a time.
 pub(super) struct Standby {
     id: String,
     cluster: String,
@@ -103,13 +103,13 @@ impl Standby {
                         let _ = events.send(Event::LeaderDead(epoch));
                         return;
                     }
-                    Err(error) => tracing::debug!("the leader at {address}: {error}"),
+                    Err(error) => tracing::debug!("cannot connect to the leader at {address}: {error}"),
                 }
                 std::thread::sleep(RETRY);
             }
         };
         if let Err(error) = std::thread::Builder::new().name("standby".into()).spawn(reach) {
-            tracing::error!("the leader is not watched: {error}");
+            tracing::error!("cannot monitor the leader: {error}");
         }
     }
 }

@@ -1,9 +1,10 @@
-//! Changes of the catalog, and the jobs of the materialized tables that they concern.
+//! Applies catalog changes, and starts and stops the refresh jobs of the affected materialized tables.
 //!
-//! A new job is submitted first, then the catalog names it, then the job that it named before is cancelled. A JobManager that dies in between leaves a job
-//! that no table names, which the leader cancels later.
+//! The new job is submitted first, then the catalog is updated to reference it, and then the previous job is
+//! cancelled. If a JobManager dies in between, it leaves an unreferenced job, which the leader cancels later.
 //!
-//! Invariant: a job's checkpoints are deleted only when ZooKeeper has said that its table has another job, or is gone.
+//! Invariant: a job's checkpoints are deleted only after ZooKeeper has confirmed that its table has another
+//! job, or was dropped.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,16 +27,17 @@ use crate::sealed;
 use crate::tables::{Marker, Order, Wish, job_of, name_job, take_order};
 use crate::time::now_ms;
 
-/// For a job to do what it was told, and between two looks.
+/// How long to wait for a job to apply a request, and the polling interval.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_millis(10));
 
-/// A job that no table names is left alone for so long, in milliseconds: its table may be about to.
+/// An unreferenced refresh job is not cancelled for this long, because its table may be about to reference
+/// it.
 const UNNAMED_MS: i64 = 120_000;
 
-/// For all tables together to say how they are.
+/// Total timeout for collecting the status of all tables.
 const STATUS_PATIENCE: Duration = Duration::from_secs(4);
 
-/// How a materialized table is.
+/// The status of a materialized table.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TableStatus {
     /// Which one.
@@ -77,7 +79,8 @@ impl JobManagerHandle {
                 Ok(true) => drop(self.wait_for(job, |job| job.result.is_some())),
                 Ok(false) => {}
                 Err(error) => tracing::warn!(
-                    "job {job} of table {table} is cancelled later, if it is not needed: {error}"
+                    "cannot cancel job {job} of table {table} now; it will be cancelled later if it \
+                     is unused: {error}"
                 ),
             }
         }
@@ -98,7 +101,7 @@ impl JobManagerHandle {
         block_on(self.cluster().sync())?;
         let known = block_on(CatalogStore::new(self.cluster().clone()).get(database, object))?;
         if known.as_ref().map(|known| known.version) != *version {
-            return Err(refused(&table, "somebody has changed it meanwhile; look at it, and try again"));
+            return Err(refused(&table, "it was modified concurrently; check its definition, and try again"));
         }
         let old = known.and_then(|known| job_of(&known.value));
         jobs.extend(old.map(|job| (table.clone(), job)));
@@ -121,7 +124,7 @@ impl JobManagerHandle {
             None => None,
         };
         let spec = next_spec(table, known.as_ref(), &order)
-            .ok_or_else(|| refused(table, "its job is not known any more: REFRESH it"));
+            .ok_or_else(|| refused(table, "its refresh job is no longer known: REFRESH the table"));
         match (order.wish, old, known) {
             (Wish::Create | Wish::Refresh, ..) => Ok(Next::Begins(Box::new(spec?))),
             (Wish::Keep, Some(old), _) => Ok(Next::Stays(old)),
@@ -130,7 +133,7 @@ impl JobManagerHandle {
                 Ok(Next::Stays(old))
             }
             (_, Some(old), Some(known)) => self.go_on(table, old, &known, spec?, &order),
-            _ => Err(refused(table, "it has no job: REFRESH computes it anew")),
+            _ => Err(refused(table, "it has no refresh job: REFRESH recomputes it")),
         }
     }
 
@@ -155,10 +158,10 @@ impl JobManagerHandle {
         match known.as_ref().map(outcome) {
             Some(Some(last)) if last.state == UpgradeState::Completed => Ok(()),
             Some(Some(last)) => Err(refused(table, last.reason.unwrap_or_default())),
-            Some(None) => Err(refused(table, format!("its job {job} has ended meanwhile; try again"))),
+            Some(None) => Err(refused(table, format!("its job {job} has ended in the meantime; try again"))),
             None => Err(refused(
                 table,
-                format!("its job {job} has not done it yet, and will after its next checkpoint"),
+                format!("its job {job} has not applied the change yet, and will after its next checkpoint"),
             )),
         }
     }
@@ -186,7 +189,8 @@ impl JobManagerHandle {
             return Err(refused(
                 table,
                 format!(
-                    "its job was stopped: RESUME WITH ('{PATH}' = '…') goes on from a savepoint, and REFRESH computes it anew"
+                    "its job was stopped: RESUME WITH ('{PATH}' = '…') resumes from a savepoint, and \
+                     REFRESH recomputes the table"
                 ),
             ));
         }
@@ -245,8 +249,9 @@ impl JobManagerHandle {
                 && self.cancel_unless_named(table, id, false)?
             {
                 let note = Note::new(Kind::Request).job(id).actor("leader").subject("cancel");
-                self.journal()
-                    .record(note.reason(format!("the catalog does not name it as the job of {table}")));
+                self.journal().record(
+                    note.reason(format!("the catalog does not reference it as the refresh job of {table}")),
+                );
             }
         }
         Ok(())
@@ -264,7 +269,9 @@ impl JobManagerHandle {
                 (TableName { database: database.to_owned(), name: name.to_owned() }, self.job(id)?);
             let heads = match began.elapsed() < STATUS_PATIENCE {
                 true => self.heads(&table),
-                false => Err(Trouble::Passing("it was not asked, since others took so long".into())),
+                false => Err(Trouble::Passing(
+                    "its status was not requested, because other tables used up the timeout".into(),
+                )),
             };
             let sum = |of: fn(&Head) -> u64| heads.as_ref().ok().map(|heads| heads.iter().map(of).sum());
             let state = match &job {
@@ -311,7 +318,7 @@ impl JobManagerHandle {
     }
 }
 
-/// The job of a table after an order.
+/// A table's refresh job after a request: the existing one, or a new one.
 enum Next {
     Stays(JobId),
     Begins(Box<JobSpec>),

@@ -1,4 +1,4 @@
-//! What happened: pure.
+//! The event types of the journal. Performs no I/O.
 
 use std::fmt;
 
@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_text::one_line;
 
-/// Texts of an event are no longer, in bytes; what is, is cut.
+/// An event's texts are truncated to this length.
 const MAX_TEXT_BYTES: usize = 2_048;
 
-/// What can happen. On paper each has the name that [`Kind::name`] gives.
+/// The kind of a journal event. It is serialized under the name that [`Kind::name`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
@@ -144,7 +144,7 @@ impl Kind {
     }
 }
 
-/// Something that has happened.
+/// An event in the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterEvent {
     /// Its number in its journal: later ones have higher ones.
@@ -197,7 +197,7 @@ fn some(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// Something that is to be written down.
+/// An event that has not been recorded yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
     kind: Kind,

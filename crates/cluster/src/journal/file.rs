@@ -1,7 +1,7 @@
-//! The journal's file: a line of JSON for each event.
+//! The journal file: one JSON line per event.
 //!
-//! Invariant: a line that cannot be read costs that event and no other. One that a crash has torn is cut off before anything is written
-//! after it.
+//! Invariant: an unreadable line loses only that event. A line that was torn by a crash is truncated before
+//! anything is appended.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -12,10 +12,10 @@ use super::event::ClusterEvent;
 use super::ring::MAX_EVENTS;
 use crate::logs::RotatingFile;
 
-/// A line is no longer, in bytes; what is, is damage.
+/// Maximum length of a line. A longer one is treated as corrupt.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
-/// What stands in the files.
+/// The events read from the journal files, and any corruption found.
 pub(super) struct Found {
     /// The latest events, oldest first.
     pub(super) events: VecDeque<ClusterEvent>,
@@ -47,8 +47,7 @@ pub(super) fn read(path: &Path, kept: usize) -> io::Result<Found> {
             }
         }
     }
-    let damage = (damaged > 0)
-        .then(|| format!("{damaged} lines cannot be read and are passed over; the last: {place}"));
+    let damage = (damaged > 0).then(|| format!("skipped {damaged} unreadable lines; the last one: {place}"));
     Ok(Found { events, damage })
 }
 
@@ -100,7 +99,10 @@ mod tests {
         let again = read(&path, 2).expect("read");
         assert_eq!(again.events.len(), seqs.len());
         let damage = again.damage.expect("it is noticed");
-        assert!(damage.starts_with("2 lines") && damage.contains("events line"), "{damage}");
+        assert!(
+            damage.starts_with("skipped 2 unreadable lines") && damage.contains("events line"),
+            "{damage}"
+        );
         drop(append(&path, 4_000, 2).expect("opened"));
         let damage = read(&path, 2).expect("read").damage.expect("the other line stays");
         assert!(damage.starts_with("1 lines"), "{damage}");

@@ -1,11 +1,13 @@
-//! What has happened in a cluster, and why: each change of state that an operator may ask about later.
+//! The event journal: records each state change of a cluster, with its cause, for later troubleshooting.
 //!
-//! Each JobManager keeps a journal of what it did and saw itself: as the leader of jobs and TaskManagers, as a candidate of the election.
-//! After a change of the leader the earlier events are in the earlier leader's, so whoever asks for events asks all JobManagers.
-//! Nothing of it is in ZooKeeper. What is routine (completed checkpoints, heartbeats) is not written down.
+//! Each JobManager journals what it did and observed itself, as the leader and as an election candidate.
+//! After a leader change, earlier events are in the previous leader's journal, so a query for events goes to
+//! all JobManagers. The journal is not stored in ZooKeeper. Routine events (completed checkpoints,
+//! heartbeats) are not recorded.
 //!
-//! - `event`: what happened (pure); `ring`: the latest events, which of them are asked for, and those of several journals merged (pure)
-//! - `file`: lines of JSON in a file that is bounded; what a crash has left of the last one is found, and said
+//! - `event`: the event types; `ring`: the in-memory buffer of recent events, with filtering and merging.
+//!   Neither performs I/O
+//! - `file`: the size-bounded JSON lines file; a line torn by a crash is detected and reported
 
 mod event;
 mod file;
@@ -25,10 +27,10 @@ use crate::job_id::JobId;
 use crate::lock::lock;
 use crate::time::now_ms;
 
-/// Events that wait to be written to the file; with more, the file misses some, and says so.
+/// Maximum number of events queued for the file. Further events are left out of it, which the file records.
 const MAX_WAITING: usize = 1_024;
 
-/// Where a journal is kept.
+/// Location and rotation limits of a journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalOptions {
     /// Its file; older ones stand beside it, with a number at their end.
@@ -43,7 +45,7 @@ pub struct JournalOptions {
 #[derive(Clone)]
 pub struct Journal(Arc<Inner>);
 
-/// The journal, for those who work for one job.
+/// A handle that records events for one job.
 #[derive(Clone)]
 pub struct JobNotes {
     pub(crate) job: JobId,
@@ -100,7 +102,10 @@ impl Journal {
         let write = move || {
             for line in lines {
                 if let Err(error) = appended.append(line.as_bytes()) {
-                    tracing::error!("the journal {} misses an event: {error}", appended.path().display());
+                    tracing::error!(
+                        "cannot write an event to the journal {}: {error}",
+                        appended.path().display()
+                    );
                 }
             }
         };
@@ -131,7 +136,10 @@ impl Journal {
     pub fn record(&self, new: Note) {
         if let Err(lost) = self.keep(new) {
             let missed = self.0.missed.fetch_add(lost, Ordering::Relaxed) + lost;
-            tracing::warn!(missed, "events are not in the journal's file: it is written too slowly");
+            tracing::warn!(
+                missed,
+                "events were left out of the journal file, because writes to it are too slow"
+            );
         }
     }
 
@@ -150,8 +158,10 @@ impl Journal {
             Ok(()) if before == 0 => Ok(()),
             Ok(()) => {
                 self.0.missed.fetch_sub(before, Ordering::Relaxed);
-                let reason =
-                    format!("{before} earlier events are not in the file: it was written too slowly");
+                let reason = format!(
+                    "{before} earlier events are missing from this file, because writes to it were \
+                     too slow"
+                );
                 self.keep(Note::new(Kind::JournalIncomplete).reason(reason))
             }
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => Err(1),

@@ -1,15 +1,16 @@
-//! The latest events, in memory: pure.
+//! The in-memory ring buffer of recent journal events. Performs no I/O.
 //!
-//! Invariant: the latest [`MAX_EVENTS`] are kept; numbers grow by one from event to event, also over restarts.
+//! Invariant: the latest [`MAX_EVENTS`] events are retained. Sequence numbers increase by one per event, also
+//! across restarts.
 
 use std::collections::VecDeque;
 
 use super::event::ClusterEvent;
 
-/// Events that are kept in memory, and given to whoever asks. Older ones stand in the file.
+/// Number of events that are held in memory and can be queried. Older ones are only in the file.
 pub const MAX_EVENTS: usize = 4_096;
 
-/// Which events are wanted.
+/// Selects journal events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Query {
     /// Of this job.

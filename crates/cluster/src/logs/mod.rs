@@ -1,11 +1,12 @@
-//! What a process writes to be read later: its log, and a JobManager's journal.
+//! A process's log files, including a JobManager's journal.
 //!
-//! Invariant: a process has a name of its own in its directory, whoever else writes there, and takes no more than so many bytes under it.
+//! Invariant: each process has a unique file name prefix in its log directory, even if the directory is
+//! shared, and its files have a bounded total size.
 //!
-//! - `place`: a name in the log directory, the same again after a restart
-//! - `rotating`: a file that grows to a size and then begins anew, a few older ones beside it
-//! - `printed`: what each job prints
-//! - `read`: what there is, and pieces of it
+//! - `place`: a unique name in the log directory, which is stable across restarts
+//! - `rotating`: size-based log rotation
+//! - `printed`: each job's printed output
+//! - `read`: listing and reading log files
 
 mod place;
 mod printed;

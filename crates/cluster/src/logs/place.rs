@@ -1,6 +1,8 @@
-//! A process's name in its log directory: `jobmanager-0`, or the next number that no living process has, as Flink numbers its logs.
+//! Allocates a process's name in its log directory: `jobmanager-0`, or the next number that no live process
+//! uses, as Flink numbers its logs.
 //!
-//! Invariant: two living processes never have the same name; one that is started again gets the name it had, unless another one was first.
+//! Invariant: two live processes never have the same name. A restarted process gets its previous name, unless
+//! another process took it first.
 
 use std::fs::File;
 use std::io;
@@ -11,10 +13,10 @@ use streamkeeper_files::private;
 
 use super::LogFiles;
 
-/// Processes of a kind that can share a directory.
+/// Maximum number of processes of one kind that can share a log directory.
 const MAX_PROCESSES: usize = 1_000;
 
-/// A name that is this process's as long as the last clone lives.
+/// A name in a log directory, reserved for this process until the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct LogPlace {
     directory: PathBuf,
@@ -37,7 +39,7 @@ impl LogPlace {
                 return Ok(Self { directory: directory.to_owned(), name, _lock: Arc::new(lock) });
             }
         }
-        Err(io::Error::other(format!("{MAX_PROCESSES} processes write their logs there already")))
+        Err(io::Error::other(format!("{MAX_PROCESSES} processes already write their logs to this directory")))
     }
 
     /// The name.

@@ -1,19 +1,20 @@
-//! What jobs print, each in a file of its own: whoever runs a job is shown its lines, and nobody else's.
+//! Stores each job's printed output in a separate file, so that a client sees only the lines of its own job.
 //!
-//! Invariant: there are at most [`MAX_JOBS`] such files of a process, of [`MAX_BYTES`] each. A file that is full begins anew.
+//! Invariant: a process has at most [`MAX_JOBS`] such files, of at most [`MAX_BYTES`] each. A full file
+//! starts over.
 
 use std::io;
 use std::path::PathBuf;
 
 use super::{LogPlace, RotatingFile};
 
-/// Jobs whose lines are kept.
+/// Maximum number of jobs whose output is retained.
 const MAX_JOBS: usize = 20;
 
-/// Bytes that are kept of a job.
+/// Maximum size of one job's output.
 const MAX_BYTES: u64 = 4 << 20;
 
-/// What the names of these files have behind that of the process's standard output.
+/// The suffix that these files add to the name of the process's standard output file.
 const ENDING: &str = "out.job-";
 
 /// The ending of a job's file.
@@ -21,7 +22,7 @@ pub fn printed_by(job: &str) -> String {
     format!("{ENDING}{job}")
 }
 
-/// The files of a process.
+/// The per-job output files of one process.
 #[derive(Debug)]
 pub struct Printed {
     place: LogPlace,

@@ -1,7 +1,7 @@
-//! What a process has logged, for whoever asks it: names, and pieces of files.
+//! Lists a process's log files, and reads them in chunks.
 //!
-//! Invariant: nothing is read but files whose name begins with the process's own and a dot, in its own log directory: a name that leads
-//! elsewhere is not among those that are listed, and none that is not listed is read.
+//! Invariant: only files in the process's log directory whose name starts with the process's name and a dot
+//! are listed, and only listed files can be read. This rules out path traversal.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -10,20 +10,20 @@ use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 
-/// Files that are listed at most.
+/// Maximum number of files that are listed.
 const MAX_FILES: usize = 1_000;
 
-/// A piece is no longer, in bytes.
+/// Maximum size of a chunk.
 pub const MAX_PIECE_BYTES: u64 = 1 << 20;
 
-/// The files of one process.
+/// The log files of one process.
 #[derive(Debug, Clone)]
 pub struct LogFiles {
     directory: PathBuf,
     prefix: String,
 }
 
-/// A file.
+/// The name, size and modification time of a log file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogFile {
     /// Its name.
@@ -34,7 +34,7 @@ pub struct LogFile {
     pub modified_ms: u64,
 }
 
-/// A piece of a file.
+/// A chunk of a log file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPiece {
     /// What stands there.

@@ -1,14 +1,16 @@
-//! A file that grows to a size; then it becomes number 1, number 1 becomes number 2, and so on, and the last one goes.
+//! Size-based log rotation: a full file becomes number 1, number 1 becomes number 2, and so on; the oldest is
+//! deleted.
 //!
-//! Invariant: the files together hold at most `(kept + 1) * max_bytes`, or more where [young ones stay](RotatingFile::keeping_for). What is
-//! appended is whole in one of them, unless it is larger than `max_bytes` itself: then it is cut.
+//! Invariant: the files hold at most `(kept + 1) * max_bytes` in total, or more if [recent files are
+//! retained](RotatingFile::keeping_for). An appended record is never split across files; it is truncated if
+//! it is larger than `max_bytes`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// See the module's page.
+/// A log file that is rotated when it reaches a maximum size.
 #[derive(Debug)]
 pub struct RotatingFile {
     path: PathBuf,

@@ -1,8 +1,9 @@
-//! Bytes of one connection: what reads and what writes them.
+//! The reader and the writer of one data exchange connection.
 //!
-//! A payload is read straight into the buffer that becomes the batch, and written straight from the batch's own buffers; only what
-//! is small is gathered. Invariants: each frame is admitted before memory is taken for it, and memory grows with what has
-//! arrived; any violation ends the connection.
+//! A payload is read directly into the buffer that becomes the batch, and written directly from the batch's
+//! buffers; only small parts are copied together. Invariants: each frame is checked against its limits before
+//! memory is allocated for it, and allocations grow with the bytes received. Any protocol violation closes
+//! the connection.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -19,29 +20,29 @@ use super::frame::{HEADER, Header, Kind, Violation, decode_grant, decode_open};
 use super::link::Link;
 use super::outbox::OutFrame;
 
-/// What is read at once when no payload is due: most frames without rows fit.
+/// Read size when no payload is expected. Most frames without rows fit.
 const SCRATCH: usize = 16 << 10;
 
-/// What is taken for a payload before any of it has arrived, at most.
+/// Maximum allocation for a payload before any of it has arrived.
 const FIRST_ALLOCATION: usize = 4 << 20;
 
-/// Frames are gathered up to this size before they are written.
+/// Frames are batched up to this size before they are written.
 const GATHER_BYTES: usize = 1 << 20;
 
-/// Parts of a frame that are no longer are copied, since each part has a cost too.
+/// Frame parts up to this size are copied, because each part of a vectored write has a cost.
 const SMALL_PART: usize = 2048;
 
-/// Parts that are written at once.
+/// Maximum number of parts in one vectored write.
 const PARTS_PER_WRITE: usize = 64;
 
-/// Why a connection ends.
+/// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Ended {
     #[error("{0}")]
     Io(#[from] io::Error),
-    #[error("it does not keep to the protocol: {0}")]
+    #[error("the peer violated the protocol: {0}")]
     Violation(#[from] Violation),
-    #[error("it has closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
 }
 

@@ -1,25 +1,26 @@
-//! Credit of one channel, in bytes, at both ends. A pure core.
+//! Credit-based flow control for one channel, in bytes, at both ends. Performs no I/O.
 //!
-//! The receiver announces a window when it is there; before, nothing is sent. What was sent and not yet given back is in
-//! flight. A batch is sent while what is in flight fits the window with it, or when no more than a quarter of the window is in
-//! flight: so a batch larger than the whole window passes. A control is sent in any case, and weighs [`CONTROL_COST`], by
-//! which producers that send nothing else are held back too. The receiver gives back what its task has consumed when that is a
-//! quarter of the window, or more than what it still holds: a sender may let less than the window be in flight, and waits for all of that.
+//! Nothing is sent until the receiver announces its window. Bytes that were sent and not yet granted back are
+//! in flight. A batch is sent if it fits in the window together with the bytes in flight, or if at most a
+//! quarter of the window is in flight; so a batch larger than the window can still pass. A control message is
+//! always sent, and costs [`CONTROL_COST`], so that producers that send nothing else are back-pressured too.
+//! The receiver grants back consumed bytes once they reach a quarter of the window, or exceed what it still
+//! buffers: a sender may keep less than the window in flight, and then waits for all of it.
 //!
-//! Invariant: a channel's receiver holds at most its window, or a quarter of it and one batch, besides controls, whose number
-//! is bounded; a peer that sends more breaks the protocol.
+//! Invariant: a receiver buffers at most its window, or a quarter of it plus one batch, besides a bounded
+//! number of control messages. A peer that sends more violates the protocol.
 
 use streamkeeper_dataflow::network::FrameKind;
 
 use super::frame::Violation;
 
-/// What a control weighs, and what each batch weighs besides its bytes.
+/// The credit cost of a control message, and the fixed cost of a batch on top of its bytes.
 pub(super) const CONTROL_COST: u64 = 64;
 
-/// Controls that a channel's receiver holds besides those that fit its window, at most.
+/// Maximum number of control messages that a receiver buffers beyond its window.
 const MAX_CONTROLS: u64 = 4096;
 
-/// All controls that a channel's receiver holds, at most, in bytes.
+/// Maximum total size of the control messages that a receiver buffers.
 const MAX_CONTROL_BYTES: u64 = 64 << 20;
 
 /// What a frame weighs.
@@ -35,7 +36,7 @@ fn fits(window: u64, out: u64, cost: u64) -> bool {
     out <= window / 4 || out.saturating_add(cost) <= window
 }
 
-/// The sender's side.
+/// The sender's side of a channel's flow control.
 #[derive(Debug, Default)]
 pub(super) struct SendWindow {
     /// `None`: there is no receiver yet.
@@ -59,13 +60,16 @@ impl SendWindow {
     pub(super) fn on_grant(&mut self, bytes: u64) -> Result<(), Violation> {
         let left = self.in_flight.checked_sub(bytes);
         self.in_flight = left.ok_or_else(|| {
-            Violation(format!("{bytes} bytes were given back, but only {} are in flight", self.in_flight))
+            Violation(format!(
+                "{bytes} bytes of credit were returned, but only {} are in flight",
+                self.in_flight
+            ))
         })?;
         Ok(())
     }
 }
 
-/// The receiver's side.
+/// The receiver's side of a channel's flow control.
 #[derive(Debug)]
 pub(super) struct ReceiveWindow {
     window: u64,
@@ -88,7 +92,9 @@ impl ReceiveWindow {
         match kind {
             FrameKind::Data if !fits(self.window, self.held, cost) => {
                 let Self { window, held, .. } = self;
-                return Err(Violation(format!("{cost} bytes without credit: {held} of {window} are held")));
+                return Err(Violation(format!(
+                    "received {cost} bytes without credit: {held} of {window} are buffered"
+                )));
             }
             FrameKind::Data => {}
             FrameKind::Control => {
@@ -97,7 +103,8 @@ impl ReceiveWindow {
                 let limit = self.window / CONTROL_COST + MAX_CONTROLS;
                 if self.controls > limit || self.control_bytes > MAX_CONTROL_BYTES {
                     return Err(Violation(format!(
-                        "more than {limit} controls, or {MAX_CONTROL_BYTES} bytes of them"
+                        "received more than {limit} control messages, or more than \
+                         {MAX_CONTROL_BYTES} bytes of them"
                     )));
                 }
             }

@@ -1,6 +1,6 @@
-//! A process's part in the exchange: its port, and its links to other processes.
+//! A process's endpoint of the data exchange: its listening port, and its links to other processes.
 //!
-//! Invariants: there is at most one link that is not lost per other process; of two processes the one with the smaller address
+//! Invariants: there is at most one live link per peer. Of two processes, the one with the smaller address
 //! connects.
 
 use std::collections::HashMap;
@@ -27,13 +27,13 @@ use crate::lock::lock;
 use crate::misfit;
 use crate::tables::wire::{self, Wire};
 
-/// Connections that have not said yet who they are, at most.
+/// Maximum number of connections that have not completed the handshake.
 const MAX_HANDSHAKES: usize = 128;
 
-/// Time between two attempts to connect.
+/// Delay between connection attempts.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// How a process takes part in the exchange.
+/// A process's data exchange settings.
 #[derive(Debug, Clone)]
 pub struct NetworkSettings {
     /// The host to listen at: `taskmanager.bind-host`.
@@ -48,7 +48,7 @@ pub struct NetworkSettings {
     pub tls: Option<TlsSettings>,
 }
 
-/// This process's part in the exchange with others. Dropping it ends its connections.
+/// This process's endpoint of the data exchange. Dropping it closes its connections.
 pub struct NetworkEnvironment {
     shared: Arc<Shared>,
     listener: AbortHandle,
@@ -144,7 +144,7 @@ impl Drop for NetworkEnvironment {
         self.listener.abort();
         let ended = Links { by_peer: HashMap::new(), are_closed: true };
         let links = std::mem::replace(&mut *lock(&self.shared.links), ended);
-        links.by_peer.into_values().for_each(|link| link.lose("this process has closed it"));
+        links.by_peer.into_values().for_each(|link| link.lose("this process closed it"));
     }
 }
 
@@ -194,13 +194,13 @@ impl Shared {
     async fn connect(self: &Arc<Self>, link: &Arc<Link>) -> io::Result<()> {
         let deadline = Instant::now() + self.connect_timeout;
         if *self.address == *link.peer {
-            return Err(wrong("it is this process itself"));
+            return Err(wrong("the address is this process's own"));
         }
         if self.address > link.peer {
             sleep(self.connect_timeout).await;
             return match link.is_connected() {
                 true => Ok(()),
-                false => Err(wrong(format!("it has not connected within {:?}", self.connect_timeout))),
+                false => Err(wrong(format!("the peer did not connect within {:?}", self.connect_timeout))),
             };
         }
         loop {
@@ -212,7 +212,7 @@ impl Shared {
                 // What is not going to change is not tried again.
                 Ok(Err(e)) if e.kind() == io::ErrorKind::InvalidData => return Err(e),
                 Ok(Err(e)) => e,
-                Err(_) => wrong(format!("no answer within {:?}", self.connect_timeout)),
+                Err(_) => wrong(format!("no response within {:?}", self.connect_timeout)),
             };
             if Instant::now() + RETRY >= deadline {
                 return Err(last);
@@ -235,7 +235,7 @@ impl Shared {
         let hello = handshake::hear(&mut stream.input).await?;
         match hello.from == peer {
             true => Ok(stream),
-            false => Err(wrong(format!("{} answered in its place", hello.from))),
+            false => Err(wrong(format!("a different process responded: {}", hello.from))),
         }
     }
 
@@ -273,10 +273,16 @@ impl Shared {
         };
         let hello = handshake::hear(&mut AsyncReadExt::chain(&magic[..], &mut stream.input)).await?;
         if *hello.to != *self.address {
-            return Err(wrong(format!("{} means {}, but this is {}", hello.from, hello.to, self.address)));
+            return Err(wrong(format!(
+                "{} wanted to connect to {}, but this is {}",
+                hello.from, hello.to, self.address
+            )));
         }
         if *hello.from >= *self.address {
-            return Err(wrong(format!("{} should have waited to be connected to", hello.from)));
+            return Err(wrong(format!(
+                "{} connected, but should have waited for this process to connect",
+                hello.from
+            )));
         }
         handshake::say(&mut stream.output, &self.address, &hello.from).await?;
         let mut links = lock(&self.links);
@@ -289,7 +295,7 @@ impl Shared {
         links.by_peer.insert(link.peer.clone(), link.clone());
         drop(links);
         if let Some(old) = known.filter(|known| !Arc::ptr_eq(known, &link)) {
-            old.lose("it has connected anew");
+            old.lose("the peer reconnected");
         }
         self.attach(&link, stream);
         Ok(())
@@ -297,7 +303,7 @@ impl Shared {
 
     /// It is a reader of tables.
     fn hand_over(&self, wire: Wire) -> io::Result<()> {
-        self.readers.get().ok_or_else(|| wrong("this process has no tables"))?(wire)
+        self.readers.get().ok_or_else(|| wrong("this process does not serve materialized tables"))?(wire)
     }
 
     fn attach(self: &Arc<Self>, link: &Arc<Link>, stream: Stream) {
@@ -336,7 +342,7 @@ async fn accept(shared: Weak<Shared>, listener: TcpListener) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection of another TaskManager");
+                tracing::warn!(%error, "cannot accept a connection from another TaskManager");
                 sleep(RETRY).await;
                 continue;
             }
@@ -344,14 +350,14 @@ async fn accept(shared: Weak<Shared>, listener: TcpListener) {
         let Some(shared) = shared.upgrade() else { return };
         tokio::spawn(async move {
             let answered = timeout(shared.connect_timeout, shared.answer(stream)).await;
-            let answered = answered.unwrap_or_else(|_| Err(wrong("it has not said in time who it is")));
+            let answered = answered.unwrap_or_else(|_| Err(wrong("the handshake timed out")));
             if let Err(error) = answered {
                 if error.kind() == io::ErrorKind::UnexpectedEof {
                     // Somebody who only wanted to know whether anybody listens.
-                    tracing::debug!(%from, "a connection to the exchange was closed before it said anything");
+                    tracing::debug!(%from, "a data exchange connection was closed before the handshake");
                     return;
                 }
-                tracing::warn!(%from, %error, "refused a connection to the exchange");
+                tracing::warn!(%from, %error, "rejected a data exchange connection");
             }
             drop(permit);
         });

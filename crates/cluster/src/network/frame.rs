@@ -1,23 +1,23 @@
-//! Frames as bytes: a header of 16 bytes, and a payload.
+//! The frame format of the data exchange: a 16-byte header and a payload.
 //!
-//! `kind u8, 0 0 0, length of the payload u32, handle u64`, little endian. A handle names a channel within one connection and
-//! direction. Its receiver chooses it and tells it in `Open`; handles are never used again, so a frame that comes too late
-//! belongs to no channel.
+//! The header is `kind u8, 0 0 0, payload length u32, handle u64`, little endian. A handle identifies a
+//! channel within one connection and direction. The receiver chooses it and announces it in `Open`. Handles
+//! are never reused, so a late frame matches no channel.
 //!
-//! Invariant: a length is within the limit of its kind before anything is taken for it.
+//! Invariant: a length is checked against the limit for its kind before any memory is allocated.
 
 use streamkeeper_dataflow::network::ChannelId;
 
-/// Bytes of a header.
+/// Size of a frame header.
 pub(super) const HEADER: usize = 16;
 
-/// No batch is longer, in bytes; senders cut theirs long before.
+/// Maximum size of a batch. Senders split their batches well below it.
 pub(super) const MAX_DATA: usize = 256 << 20;
 
-/// No control is longer, in bytes: a barrier may bring a job's configuration, which has a limit of 4 MiB.
+/// Maximum size of a control message. A barrier may carry a job's configuration, which is limited to 4 MiB.
 pub(super) const MAX_CONTROL: usize = 8 << 20;
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
@@ -35,7 +35,7 @@ pub(super) enum Kind {
     Finish = 6,
 }
 
-/// What precedes a payload.
+/// The header that precedes a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) kind: Kind,
@@ -43,7 +43,7 @@ pub(super) struct Header {
     pub(super) handle: u64,
 }
 
-/// The peer does not keep to the protocol. The connection is given up.
+/// A protocol violation by the peer, which closes the connection.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Violation(pub(super) String);
@@ -68,10 +68,10 @@ impl Header {
             (4, [0, 0, 0]) => (Kind::Grant, GRANT..=GRANT),
             (5, [0, 0, 0]) => (Kind::Close, 0..=0),
             (6, [0, 0, 0]) => (Kind::Finish, 0..=0),
-            _ => return Err(Violation(format!("{bytes:02x?} is no header of a frame"))),
+            _ => return Err(Violation(format!("invalid frame header {bytes:02x?}"))),
         };
         if !lengths.contains(&(length as usize)) {
-            return Err(Violation(format!("a frame {kind:?} of {length} bytes is not allowed")));
+            return Err(Violation(format!("invalid length for a {kind:?} frame: {length} bytes")));
         }
         Ok(Self { kind, length, handle })
     }
@@ -94,7 +94,7 @@ pub(super) fn encode_open(id: &ChannelId, window: u64) -> [u8; OPEN] {
 
 /// Reads what [`encode_open`] wrote.
 pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), Violation> {
-    let wrong = || Violation("a damaged frame Open".into());
+    let wrong = || Violation("malformed Open frame".into());
     let (job, rest) = bytes.split_first_chunk::<16>().ok_or_else(wrong)?;
     let (generation, rest) = rest.split_first_chunk::<8>().ok_or_else(wrong)?;
     let (numbers, window) = rest.split_first_chunk::<12>().ok_or_else(wrong)?;
@@ -111,7 +111,7 @@ pub(super) fn decode_open(bytes: &[u8]) -> Result<(ChannelId, u64), Violation> {
 
 /// Reads the payload of `Grant`, bytes.
 pub(super) fn decode_grant(bytes: &[u8]) -> Result<u64, Violation> {
-    let bytes = bytes.try_into().map_err(|_| Violation("a damaged frame Grant".into()))?;
+    let bytes = bytes.try_into().map_err(|_| Violation("malformed Grant frame".into()))?;
     Ok(u64::from_le_bytes(bytes))
 }
 

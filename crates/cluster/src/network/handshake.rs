@@ -1,7 +1,8 @@
-//! What two processes say before the first frame: protocol, version, who speaks, and to whom.
+//! The data exchange handshake, which precedes the first frame: protocol, version, sender and recipient.
 //!
-//! Both say the same: `"SKEX", version u16, speaker, addressee`, each address with a length of u16 before it, little endian. The
-//! process that has connected speaks first. Invariant: a process that is not whom the other one means is never taken for it.
+//! Both sides send `"SKEX", version u16, sender, recipient`; each address is prefixed with its length as a
+//! little-endian u16. The connecting side sends first. Invariant: a process is never mistaken for the one
+//! that its peer meant to reach.
 
 use std::io;
 
@@ -10,10 +11,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 const MAGIC: [u8; 4] = *b"SKEX";
 const VERSION: u16 = 1;
 
-/// No address is longer, in bytes.
+/// Maximum length of an address.
 pub(super) const MAX_ADDRESS: usize = 255;
 
-/// What a process says of itself and of the other.
+/// The handshake message: the sender's address, and that of its intended recipient.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Hello {
     pub(super) from: String,
@@ -35,11 +36,13 @@ pub(super) async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<He
     let mut magic = [0; 4];
     stream.read_exact(&mut magic).await?;
     if magic != MAGIC {
-        return Err(wrong("it is no TaskManager, or one with other settings of TLS"));
+        return Err(wrong("the peer is not a TaskManager, or has different TLS settings"));
     }
     let version = stream.read_u16_le().await?;
     if version != VERSION {
-        return Err(wrong(format!("it speaks version {version} of the protocol, this process {VERSION}")));
+        return Err(wrong(format!(
+            "the peer uses protocol version {version}, but this process uses {VERSION}"
+        )));
     }
     Ok(Hello { from: address(stream).await?, to: address(stream).await? })
 }
@@ -47,11 +50,13 @@ pub(super) async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<He
 async fn address(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     let length = usize::from(stream.read_u16_le().await?);
     if length > MAX_ADDRESS {
-        return Err(wrong(format!("an address of {length} bytes; the limit is {MAX_ADDRESS}")));
+        return Err(wrong(format!(
+            "the handshake has an address of {length} bytes; the limit is {MAX_ADDRESS}"
+        )));
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;
-    String::from_utf8(bytes).map_err(|_| wrong("an address that is no text"))
+    String::from_utf8(bytes).map_err(|_| wrong("the handshake has an address that is not valid UTF-8"))
 }
 
 pub(super) fn wrong(what: impl Into<String>) -> io::Error {

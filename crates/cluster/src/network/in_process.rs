@@ -17,7 +17,7 @@ use super::connection::{self, Ended};
 use super::link::Link;
 use crate::lock::lock;
 
-/// One simulated process's part in the exchange.
+/// One simulated process's endpoint of the exchange.
 pub struct Endpoint {
     address: Arc<str>,
     links: Mutex<HashMap<Arc<str>, Arc<Link>>>,

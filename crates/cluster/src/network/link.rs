@@ -1,7 +1,8 @@
-//! The connection to one other process, as tasks see it: the ends of its channels.
+//! A link: the connection to one peer process as tasks see it, with the local ends of its channels.
 //!
-//! A link exists from the first channel on, before there is a connection. Invariants: it is lost once, with all its channels, and
-//! then for good; a channel whose other end has left is not affected. Locks are taken per frame, never while one waits.
+//! A link exists as soon as its first channel does, before it is connected. Invariants: it fails once and
+//! permanently, together with all its channels; a channel whose other end has already closed is not affected.
+//! Locks are held per frame, never while waiting.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -167,7 +168,7 @@ impl Link {
             return;
         }
         let reason: Arc<str> =
-            format!("the connection to the process at {} is lost: {reason}", self.peer).into();
+            format!("lost the connection to the process at {}: {reason}", self.peer).into();
         state.lost = Some(reason.clone());
         let outbox = std::mem::replace(&mut state.outbox, Outbox::new());
         let receivers = std::mem::take(&mut state.receivers);

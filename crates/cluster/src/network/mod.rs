@@ -1,16 +1,19 @@
-//! The exchange between TaskManagers: one TCP connection per pair of processes, on which their channels take turns.
+//! The data exchange between TaskManagers: one TCP connection per pair of processes, which multiplexes their
+//! channels.
 //!
-//! A task's frames go into the **outbox** (`outbox`, pure) of the **link** (`link`) to the other process. The link's writer
-//! (`connection`) takes from it what **credit** (`credit`, pure) allows and writes it as **frames** (`frame`), straight from the
-//! batches' buffers. The other process's reader puts each frame into its receiver's queue, from where the task takes it and
-//! gives its bytes back as credit. Before the first frame both say who they are (`handshake`), within TLS if so set (`tls`).
+//! A task's frames go into the **outbox** (`outbox`) of the **link** (`link`) to the peer. The link's writer
+//! (`connection`) takes as much as the channel's **credit** (`credit`) allows, and writes it as **frames**
+//! (`frame`), directly from the batches' buffers. The peer's reader queues each frame for its receiver; when
+//! the task consumes it, its bytes are granted back as credit. Before the first frame, both sides identify
+//! themselves (`handshake`), over TLS if configured (`tls`).
 //!
-//! Connections are made when a channel first needs one ([`NetworkEnvironment`]). Of two processes the one with the smaller address
-//! connects, and the other waits: so there is one connection, whoever is first. A channel is bound when both its ends are there:
-//! its receiver opens it and gives it credit. A frame for a receiver that has left is dropped and counted.
+//! A connection is opened when a channel first needs it ([`NetworkEnvironment`]). The process with the
+//! smaller address connects and the other waits, so there is only one connection per pair. A channel is bound
+//! once both ends exist: the receiver opens it and grants credit. A frame for a closed receiver is dropped
+//! and counted.
 //!
-//! A connection that is lost fails the tasks that receive or send on it, with an error that a restart may cure, and no others. The
-//! channels of a later generation make a new one.
+//! A lost connection fails only the tasks that send or receive on it, with a recoverable error. Channels of a
+//! later generation open a new connection.
 
 mod connection;
 mod credit;
@@ -30,7 +33,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub use self::environment::{NetworkEnvironment, NetworkSettings};
 pub use self::tls::TlsSettings;
 
-/// What a process has exchanged with others since its start.
+/// A process's data exchange counters since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NetworkStats {
     /// Connections to other processes that there are now.

@@ -1,8 +1,9 @@
-//! All that one connection has to send, and in which order. A pure core.
+//! Schedules the outgoing frames of one connection. Performs no I/O.
 //!
-//! Frames of a channel leave in the order in which they were pushed, when the channel's credit allows; channels take turns. What
-//! we tell as a receiver (`Open`, `Grant`, `Close`) goes first. Invariants: a channel without credit holds up no other one; a
-//! channel has room as [`InFlight`] says, which counts what is here as well; there is at most one notice of a kind per channel.
+//! A channel's frames are sent in order, as its credit allows; channels are served round-robin. Flow control
+//! frames (`Open`, `Grant`, `Close`) have priority. Invariants: a channel without credit blocks no other
+//! channel. [`InFlight`] decides whether a channel has capacity, and counts the frames queued here too. There
+//! is at most one pending flow control frame of each kind per channel.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
@@ -14,13 +15,13 @@ use streamkeeper_dataflow::network::{ChannelId, FrameKind};
 use super::credit::{SendWindow, cost};
 use super::frame::{Header, Kind, Violation, encode_open};
 
-/// Receivers that wait for their senders, at most.
+/// Maximum number of receivers that are waiting for their senders.
 const MAX_WAITING: usize = 1 << 16;
 
-/// A sender, within its connection. Never used again.
+/// Identifies a sender within its connection. Keys are never reused.
 pub(super) type SenderKey = u64;
 
-/// A frame that is to be written.
+/// A frame that is ready to be written.
 #[derive(Debug)]
 pub(super) struct OutFrame {
     pub(super) header: Header,
@@ -54,7 +55,9 @@ impl<W> Outgoing<W> {
     fn open(&mut self, handle: u64, window: u64) -> Result<(), Violation> {
         let Self { id, capacity, .. } = self;
         if window != *capacity {
-            return Err(Violation(format!("{id} has {window} bytes there and {capacity} here")));
+            return Err(Violation(format!(
+                "{id} has a window of {window} bytes on the peer, but {capacity} in this process"
+            )));
         }
         self.handle = Some(handle);
         self.window.open(window);
@@ -73,7 +76,7 @@ impl<W> Outgoing<W> {
     }
 }
 
-/// What a name or handle of the peer's stands for.
+/// What a handle that the peer opened refers to: a sender, or a channel whose sender does not exist yet.
 enum Opened {
     Sender(SenderKey),
     /// Its sender is not here yet.
@@ -86,7 +89,7 @@ enum Notice {
     Close(u64),
 }
 
-/// What one connection has to send. `W` is woken when there is room again.
+/// The outgoing frames of one connection. `W` is woken when a channel has capacity again.
 pub(super) struct Outbox<W> {
     senders: HashMap<SenderKey, Outgoing<W>>,
     next_key: SenderKey,
@@ -176,7 +179,9 @@ impl<W: Clone> Outbox<W> {
         }
         let Some(key) = self.by_id.remove(&id) else {
             if self.waiting.len() >= MAX_WAITING {
-                return Err(Violation(format!("more than {MAX_WAITING} receivers wait for their senders")));
+                return Err(Violation(format!(
+                    "more than {MAX_WAITING} receivers are waiting for their senders"
+                )));
             }
             self.waiting.insert(id, (handle, window));
             self.by_handle.insert(handle, Opened::Waiting(id));

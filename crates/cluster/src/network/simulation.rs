@@ -1,4 +1,4 @@
-//! The pure cores of two processes against each other, under all orders of events.
+//! Tests the outboxes and flow control of two processes against each other, under arbitrary event orders.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -47,7 +47,7 @@ struct Receiver {
     frames: VecDeque<(FrameKind, Buffer)>,
 }
 
-/// A producing process, a consuming process, and what is under way between them.
+/// A producing process, a consuming process, and the frames in flight between them.
 struct World {
     producer: Outbox<usize>,
     consumer: Outbox<usize>,

@@ -1,4 +1,4 @@
-//! TLS between the processes of a cluster: both sides show certificates that the other one trusts.
+//! Mutual TLS between the processes of a cluster.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use streamkeeper_tls::renewed::Renewed;
 use super::handshake::wrong;
 use crate::error::Error;
 
-/// The settings, where they name key stores.
+/// The configuration keys that apply when key stores are used.
 const STORES: Names = Names {
     key_store: "security.ssl.internal.keystore",
     trust_store: "security.ssl.internal.truststore",
@@ -23,11 +23,11 @@ const STORES: Names = Names {
     any_host: "security.ssl.verify-hostname=false",
 };
 
-/// The same, where they name files in PEM.
+/// The configuration keys that apply when PEM files are used.
 const FILES: Names =
     Names { key_store: "security.ssl.internal.cert", trust_store: "security.ssl.internal.ca", ..STORES };
 
-/// Both sides of TLS, for new connections: files are read again when they change.
+/// The client and server TLS configuration for new connections. Files are reloaded when they change.
 #[derive(Clone)]
 pub(crate) struct Sides(Arc<Renewed<(Arc<ClientConfig>, Arc<ServerConfig>)>>);
 
@@ -62,5 +62,6 @@ impl Sides {
 pub(crate) fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    ServerName::try_from(host.to_owned()).map_err(|_| wrong(format!("`{host}` cannot be in a certificate")))
+    ServerName::try_from(host.to_owned())
+        .map_err(|_| wrong(format!("`{host}` is not a valid TLS server name")))
 }

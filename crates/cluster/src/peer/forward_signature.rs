@@ -1,7 +1,9 @@
-//! By what a JobManager knows a request of another one: a sum of what that one says of itself and of its client, with the cluster's key.
+//! Authenticates requests between JobManagers with an HMAC, under the cluster's key, of the headers that name
+//! the forwarder and its client.
 //!
-//! Invariants: what others than JobManagers of this cluster say of a client is removed before anybody reads it. Nobody forwards what another one
-//! has forwarded that sends proofs, also where the key cannot be had; one of a version that sends none is known no better than any client.
+//! Invariants: forwarding headers that do not come from a JobManager of this cluster are removed before
+//! anything reads them. A request from a JobManager that sends signatures is never forwarded again, even if
+//! the key is unavailable. A JobManager of a version that sends none is treated like any other client.
 
 use std::sync::Arc;
 
@@ -13,19 +15,19 @@ use streamkeeper_coordination::Cluster;
 
 use crate::key::{ClusterKey, is_proven, prove};
 
-/// Names who has forwarded a request.
+/// The header that names the JobManager that forwarded a request.
 pub(crate) const FORWARDED_BY: HeaderName = HeaderName::from_static("x-streamkeeper-forwarded-by");
 
-/// Names the client of a request that was forwarded.
+/// The header that names the client of a forwarded request.
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// The sum, or [`NONE`].
+/// The header that holds the HMAC, or [`NONE`].
 const PROOF: HeaderName = HeaderName::from_static("x-streamkeeper-proof");
 
-/// In the place of a proof, from a JobManager that cannot have the key.
+/// Sent instead of a signature by a JobManager that cannot load the key.
 const NONE: HeaderValue = HeaderValue::from_static("none");
 
-/// Makes and judges proofs.
+/// Signs and verifies forwarded requests.
 pub(crate) struct Proofs(ClusterKey);
 
 impl Proofs {

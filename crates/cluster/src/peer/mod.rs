@@ -22,16 +22,16 @@ use tokio::time::timeout;
 use self::forward_signature::{FORWARDED_BY, Proofs};
 use self::tls::RestTls;
 
-/// Where each says that it lives, and whether it leads.
+/// The liveness endpoint, which also reports whether the JobManager leads.
 pub(crate) const LIVENESS: &str = "/healthz";
 
-/// Where it says that it is of use.
+/// The readiness endpoint.
 pub(crate) const READINESS: &str = "/readyz";
 
-/// How long it may take to reach another one.
+/// Timeout for connecting to another JobManager.
 const CONNECT: Duration = Duration::from_secs(2);
 
-/// How long it may take to begin its answer.
+/// Timeout for the start of its response.
 const ANSWER: Duration = Duration::from_secs(30);
 
 /// Whether the JobManager with this REST API says that it leads; `None`: it does not answer.
@@ -41,7 +41,7 @@ pub(crate) async fn says_that_it_leads(address: &str, tls: Option<RestTls>) -> O
     serde_json::from_slice::<Value>(&answer).ok()?["leads"].as_bool()
 }
 
-/// How this JobManager asks others.
+/// A client for requests to other JobManagers.
 #[derive(Clone)]
 pub(crate) struct Way {
     me: String,
@@ -71,8 +71,8 @@ impl Way {
         let response = self.send(request, address).await?;
         let status = response.status();
         let bytes = timeout(ANSWER, axum::body::to_bytes(response.into_body(), max_bytes)).await;
-        let bytes = bytes.map_err(|_| "it does not answer".to_owned())?.map_err(|e| e.to_string())?;
-        if status.is_success() { Ok(bytes) } else { Err(format!("it answers {status}")) }
+        let bytes = bytes.map_err(|_| "the request timed out".to_owned())?.map_err(|e| e.to_string())?;
+        if status.is_success() { Ok(bytes) } else { Err(format!("the JobManager responded with {status}")) }
     }
 
     /// Sends a request of this JobManager to another one; gives how its answer begins.

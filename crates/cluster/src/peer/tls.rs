@@ -1,4 +1,4 @@
-//! TLS with a REST API, for its clients and for itself.
+//! TLS configuration for the REST server and its clients.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use streamkeeper_tls::{Names, Settings};
 
 use crate::error::{Error, Result};
 
-/// Both sides of TLS with a REST API, for new connections: files are read again when they change.
+/// The REST API's client and server TLS configuration for new connections. Files are reloaded when they
+/// change.
 #[derive(Debug, Clone)]
 pub struct RestTls(Arc<Renewed<(Arc<ClientConfig>, Arc<ServerConfig>)>>);
 
@@ -24,7 +25,7 @@ impl RestTls {
         let read = move || {
             Ok((streamkeeper_tls::client(names, &settings)?, streamkeeper_tls::server(names, &settings)?))
         };
-        Renewed::new("TLS of the REST API", files, read)
+        Renewed::new("TLS for the REST API", files, read)
             .map(|sides| Self(Arc::new(sides)))
             .map_err(Error::RestTls)
     }

@@ -1,4 +1,4 @@
-//! What else is to be said of a job: its plan, configuration, failures and result.
+//! REST handlers for a job's plan, configuration, exceptions and execution result.
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ pub(super) fn config(api: &Api, call: &Call) -> Result<Reply, RestError> {
 }
 
 fn restart_strategy(job: &JobView) -> String {
-    let times = |most: Option<u32>| most.map_or("no limit".into(), |most| format!("{most} times at most"));
+    let times = |most: Option<u32>| most.map_or("no limit".into(), |most| format!("at most {most} attempts"));
     match job.settings.as_ref().map(|settings| &settings.restart) {
         None => "Cluster level default restart strategy".into(),
         Some(RestartStrategy::None) => "Restart deactivated.".into(),
@@ -42,10 +42,10 @@ fn restart_strategy(job: &JobView) -> String {
             format!("Restart with fixed delay ({delay_ms} ms). #{attempts} restart attempts.")
         }
         Some(RestartStrategy::FailureRate { max_failures, interval_ms, delay_ms }) => {
-            format!("Restart after {delay_ms} ms, {max_failures} times in {interval_ms} ms at most.")
+            format!("Restart after {delay_ms} ms, at most {max_failures} times in {interval_ms} ms.")
         }
         Some(RestartStrategy::ExponentialDelay { initial_ms, max_ms, multiplier, attempts, .. }) => {
-            let delays = format!("{initial_ms} ms to {max_ms} ms, each {multiplier} times the last");
+            let delays = format!("{initial_ms} ms to {max_ms} ms, multiplier {multiplier}");
             format!("Restart with exponential delay: {delays}; {}.", times(*attempts))
         }
     }
@@ -145,6 +145,7 @@ pub(super) fn applications(api: &Api, _: &Call) -> Result<Reply, RestError> {
 
 /// What Flink can do and this cannot yet.
 pub(super) fn unsupported(_: &Api, _: &Call) -> Result<Reply, RestError> {
-    let message = "Streamkeeper does not support this operation yet; docs/rest.md lists what it answers.";
+    let message =
+        "Streamkeeper does not support this operation yet; docs/rest.md lists the supported endpoints.";
     Err(RestError::new(StatusCode::NOT_IMPLEMENTED, message))
 }

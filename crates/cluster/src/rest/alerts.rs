@@ -1,6 +1,7 @@
-//! Alerts: which last, what is watched, who is told; changes of the latter two; messages to try them; what people do about alerts.
+//! REST handlers for alerts: list firing alerts, rules and receivers; change the settings; send test
+//! messages; acknowledge, silence and resolve.
 //!
-//! Invariant: what may be a secret in a receiver's address is not in any answer.
+//! Invariant: no response contains the parts of a receiver's address that may be secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +20,12 @@ use crate::alerts::state::{Alert, Chosen, Person, Silence, kept};
 use crate::alerts::{Act, Alerts, Delivery, Shown};
 use crate::time::now_ms;
 
-/// How often a change is made anew because somebody else came first.
+/// How many times an update is attempted when it conflicts with a concurrent one.
 const ATTEMPTS: usize = 5;
 
 fn alerts(api: &Api) -> Result<&Alerts, RestError> {
-    let none = || RestError::new(StatusCode::SERVICE_UNAVAILABLE, "This JobManager watches no alerts.");
+    let none =
+        || RestError::new(StatusCode::SERVICE_UNAVAILABLE, "Alerting is not running on this JobManager.");
     api.options.alerts.as_ref().ok_or_else(none)
 }
 
@@ -135,10 +137,12 @@ struct Wanted {
 
 /// `POST /v1/streamkeeper/alerts`: changes a part of the settings.
 pub(super) fn change(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    let Wanted { change, comment, author, expected_revision } = serde_json::from_slice(&call.body)
-        .map_err(|e| RestError::bad_request(format!("the body is no change of alerts: {e}")))?;
+    let Wanted { change, comment, author, expected_revision } =
+        serde_json::from_slice(&call.body).map_err(|e| {
+            RestError::bad_request(format!("invalid request body for an alert settings change: {e}"))
+        })?;
     if !change.is_object() {
-        return Err(RestError::bad_request("`change` must be an object with what changes"));
+        return Err(RestError::bad_request("`change` must be an object with the settings to change"));
     }
     let store = store(api);
     for attempt in 1.. {
@@ -164,7 +168,7 @@ pub(super) fn change(api: &Api, call: &Call) -> Result<Reply, RestError> {
             Err(error) => return Err(crate::Error::from(error).into()),
         }
     }
-    Err(RestError::new(StatusCode::CONFLICT, "somebody else changes the settings; try again"))
+    Err(RestError::new(StatusCode::CONFLICT, "the alert settings are being modified concurrently; try again"))
 }
 
 #[derive(Default, Deserialize)]
@@ -182,18 +186,19 @@ struct Asked {
 
 /// `POST /v1/streamkeeper/alerts/acknowledge`: somebody sees to alerts.
 pub(super) fn acknowledge(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    act(api, call, |time| time.is_none().then_some(Act::Acknowledge).ok_or("only a silence has a time"))
+    act(api, call, |time| time.is_none().then_some(Act::Acknowledge).ok_or("`for` applies only to a silence"))
 }
 
 /// `POST /v1/streamkeeper/alerts/resolve`: somebody takes alerts for mended.
 pub(super) fn resolve(api: &Api, call: &Call) -> Result<Reply, RestError> {
-    act(api, call, |time| time.is_none().then_some(Act::Resolve).ok_or("only a silence has a time"))
+    act(api, call, |time| time.is_none().then_some(Act::Resolve).ok_or("`for` applies only to a silence"))
 }
 
 /// `POST /v1/streamkeeper/alerts/silence`: nobody is told of alerts for a time.
 pub(super) fn silence_for(api: &Api, call: &Call) -> Result<Reply, RestError> {
     act(api, call, |time| {
-        let time = time.ok_or("`for` says how long, such as \"2 h\"; \"0 s\" ends a silence")?;
+        let time =
+            time.ok_or("a silence needs a duration in `for`, such as \"2 h\"; \"0 s\" ends a silence")?;
         Ok(Act::Silence(if time.ms() == 0 { 0 } else { now_ms().saturating_add(time.ms()) }))
     })
 }
@@ -205,10 +210,10 @@ fn act(
 ) -> Result<Reply, RestError> {
     let body: &[u8] = if call.body.is_empty() { b"{}" } else { &call.body };
     let Asked { rule: name, subject, time, author, comment } = serde_json::from_slice(body)
-        .map_err(|e| RestError::bad_request(format!("the body names no alerts: {e}")))?;
+        .map_err(|e| RestError::bad_request(format!("invalid request body for an alert action: {e}")))?;
     if !name.is_empty() && rules::rule(&name).is_none() {
         return Err(RestError::not_found(format!(
-            "there is no rule {name}: `streamkeeper alerts list` shows them"
+            "unknown rule {name}: `streamkeeper alerts list` shows the rules"
         )));
     }
     let act = what(time).map_err(|reason| RestError::bad_request(reason.to_owned()))?;
@@ -218,7 +223,7 @@ fn act(
     let done = done.map_err(|reason| RestError::new(StatusCode::SERVICE_UNAVAILABLE, reason))?;
     if done.is_empty() && !matches!(act, Act::Silence(_)) {
         return Err(RestError::not_found(
-            "no such alert lasts: `streamkeeper alerts` shows those that do".to_owned(),
+            "no such alert is firing: `streamkeeper alerts` shows the firing alerts".to_owned(),
         ));
     }
     let alerts =
@@ -238,12 +243,12 @@ struct Tried {
 pub(super) fn test(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let body: &[u8] = if call.body.is_empty() { b"{}" } else { &call.body };
     let Tried { receiver } = serde_json::from_slice(body)
-        .map_err(|e| RestError::bad_request(format!("the body names no receiver: {e}")))?;
+        .map_err(|e| RestError::bad_request(format!("invalid request body for a receiver test: {e}")))?;
     let alerts = alerts(api)?;
     if let Some(name) =
         receiver.as_ref().filter(|name| !alerts.shown().settings.receivers.contains_key(*name))
     {
-        return Err(RestError::not_found(format!("there is no receiver {name}")));
+        return Err(RestError::not_found(format!("unknown receiver {name}")));
     }
     let outcomes = alerts.test(receiver.as_deref()).into_iter();
     let outcomes = outcomes.map(|(name, sent)| json!({ "name": name, "error": sent.err() }));

@@ -1,4 +1,4 @@
-//! A request as the functions that answer see it, and what all of them share.
+//! The request type that REST handlers receive, and the state that they share.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -32,19 +32,19 @@ use crate::peer::{self, Way};
 use crate::process::ProcessMeter;
 use crate::trends::Trends;
 
-/// The longest body of a request.
+/// Maximum size of a request body.
 pub(super) const MAX_BODY_BYTES: usize = 4 << 20;
 
-/// Threads on which requests are worked on.
+/// Number of threads that handle requests.
 pub(super) const MAX_WORKING: usize = 8;
 
-/// Requests at once that write to ZooKeeper.
+/// Maximum number of concurrent requests that write to ZooKeeper.
 const MAX_WRITERS: usize = 4;
 
-/// How long others wait for their turn: less than clients wait for an answer.
+/// How long further requests wait for a permit. It is shorter than the clients' request timeout.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// What all requests share.
+/// The state that all REST handlers share.
 pub(super) struct Api {
     pub(super) handle: JobManagerHandle,
     pub(super) options: RestOptions,
@@ -114,7 +114,7 @@ impl Api {
     }
 }
 
-/// A request.
+/// A parsed REST request.
 pub(super) struct Call {
     pub(super) path: String,
     params: Vec<(String, String)>,
@@ -148,7 +148,8 @@ impl Call {
         params: &[(&str, &str)],
         body: Option<&Value>,
     ) -> Result<Self, RestError> {
-        let uri = path.parse().map_err(|_| RestError::bad_request(format!("`{path}` is no path")))?;
+        let uri =
+            path.parse().map_err(|_| RestError::bad_request(format!("`{path}` is not a valid path")))?;
         let none = Err(RawPathParamsRejection::MissingPathParams(Default::default()));
         let body = body.map(Value::to_string).unwrap_or_default();
         Ok(Self {
@@ -216,7 +217,7 @@ pub(super) fn request_id(property: &str, given: Option<String>) -> Result<String
     })
 }
 
-/// What answers requests to one path.
+/// The handler of one route.
 pub(super) type Act = fn(&Api, &Call) -> Result<Reply, RestError>;
 
 /// Lets requests of a method be answered by a function, which may block. `is_noted`: the journal has each that is no GET.
@@ -273,7 +274,7 @@ pub(super) fn serve(method: MethodFilter, act: Act, is_noted: bool) -> MethodRou
 }
 
 fn busy() -> RestError {
-    let message = format!("{MAX_WRITERS} requests wait for ZooKeeper already; try again.");
+    let message = format!("{MAX_WRITERS} requests are already waiting for ZooKeeper; try again.");
     RestError::new(StatusCode::SERVICE_UNAVAILABLE, message)
 }
 
@@ -284,9 +285,10 @@ fn read(
     client: String,
 ) -> Result<Call, RestError> {
     let body = body.map_err(|e| match e.status() {
-        StatusCode::PAYLOAD_TOO_LARGE => {
-            RestError::new(e.status(), format!("The body is too long: the limit is {MAX_BODY_BYTES} bytes."))
-        }
+        StatusCode::PAYLOAD_TOO_LARGE => RestError::new(
+            e.status(),
+            format!("The request body is too long: the limit is {MAX_BODY_BYTES} bytes."),
+        ),
         status => RestError::new(status, e.body_text()),
     })?;
     let params = match params {

@@ -1,6 +1,6 @@
-//! Checkpoints of a job.
+//! REST handlers for a job's checkpoint statistics and settings.
 //!
-//! What there is not is 0: what an unaligned checkpoint would have held.
+//! Fields that apply only to unaligned checkpoints are 0.
 
 use serde_json::{Map, Value, json};
 use streamkeeper_dataflow::element::BarrierKind;
@@ -61,7 +61,10 @@ pub(super) fn statistics(api: &Api, call: &Call) -> Result<Reply, RestError> {
 pub(super) fn config(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let unknown = || {
-        RestError::not_found(format!("How job {} takes checkpoints is not known here (any more).", job.id))
+        RestError::not_found(format!(
+            "The checkpoint settings of job {} are not available on this JobManager (any more).",
+            job.id
+        ))
     };
     let settings = job.checkpointing.as_ref().ok_or_else(unknown)?;
     Ok(json!({

@@ -1,14 +1,14 @@
-//! What is to be said of the cluster as a whole.
+//! REST handlers for cluster-wide information.
 
 use serde_json::json;
 use streamkeeper_coordination::jobs::JobState;
 
 use super::api::{Api, Call, Reply, RestError};
 
-/// The version of Flink whose API this is: clients choose by it how they talk.
+/// The Flink version whose REST API is implemented. Clients choose their protocol by it.
 pub(super) const FLINK_VERSION: &str = "2.3.0";
 
-/// Stands where Flink gives its revision.
+/// Reported in place of Flink's revision.
 const REVISION: &str = concat!("streamkeeper-", env!("CARGO_PKG_VERSION"));
 
 /// `GET /overview`.

@@ -1,4 +1,4 @@
-//! The JobManager's process: what it is configured with, and where it runs.
+//! REST handlers for the JobManager's configuration and environment.
 
 use serde_json::{Value, json};
 use streamkeeper_dataflow::config::secret::shown;

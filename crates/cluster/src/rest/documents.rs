@@ -1,6 +1,7 @@
-//! Configuration documents, with their history.
+//! REST handlers for configuration documents and their history.
 //!
-//! Invariant: a document is written as `streamkeeper config` writes it: validated first, together with its place in the history.
+//! Invariant: a document is written the same way as by `streamkeeper config`: validated first, and stored
+//! together with its history entry.
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};
@@ -13,7 +14,7 @@ use super::api::{Api, Call, Reply, RestError, unresolved};
 use crate::alerts::settings;
 use crate::documents::{self, Change};
 
-/// How many revisions of a history are told of at most: as many as are kept.
+/// Maximum number of revisions in a response, which equals the number that is stored.
 const MAX_HISTORY: usize = 100;
 
 pub(super) fn store(api: &Api) -> ConfigStore {
@@ -97,10 +98,13 @@ pub(super) fn history(api: &Api, call: &Call) -> Result<Reply, RestError> {
 /// `PUT /v1/streamkeeper/config/:scope`: the next revision.
 pub(super) fn put(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let scope = scope(call)?;
-    let change: Change = serde_json::from_slice(&call.body)
-        .map_err(|e| RestError::bad_request(format!("the body is no document: {e}")))?;
+    let change: Change = serde_json::from_slice(&call.body).map_err(|e| {
+        RestError::bad_request(format!("invalid request body for a configuration document: {e}"))
+    })?;
     if change == Change::default() {
-        return Err(RestError::bad_request("the body is no document: it has no `data`"));
+        return Err(RestError::bad_request(
+            "invalid request body for a configuration document: `data` is missing",
+        ));
     }
     let author = call.author(change.author.clone());
     let written = documents::write(&store(api), &scope, change, author).map_err(crate::Error::from)?;

@@ -1,7 +1,7 @@
-//! `GET /v1/streamkeeper/events`: what has happened, from the journals of all JobManagers that can be asked, merged by time.
+//! `GET /v1/streamkeeper/events`: the journal events of all reachable JobManagers, merged by time.
 //!
-//! Whichever JobManager is asked asks the others; `local=true` asks it alone. Who cannot be asked is named, with the reason: its events
-//! are not there, and nobody is to think that nothing happened.
+//! The JobManager that receives the request queries the others, unless `local=true` is given. Unreachable
+//! JobManagers are listed with the reason, so that missing events are not mistaken for a quiet period.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use crate::job_id::JobId;
 use crate::journal::{ClusterEvent, MAX_EVENTS, Query, merge};
 use crate::peer::Way;
 
-/// Where they are.
+/// The path of this endpoint.
 pub(super) const PATH: &str = "/v1/streamkeeper/events";
 
-/// As many as are given unless a request says otherwise.
+/// Number of events returned unless the request sets a limit.
 const DEFAULT_LIMIT: usize = 1_000;
 
-/// JobManagers that are asked at most.
+/// Maximum number of JobManagers that are queried.
 const MAX_ASKED: usize = 16;
 
-/// What another one answers is no longer, in bytes.
+/// Maximum size of another JobManager's response.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 
-/// How long ZooKeeper and the others may take.
+/// Timeout of requests to ZooKeeper and to other JobManagers.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize)]
@@ -93,10 +93,11 @@ fn path(query: &Query) -> String {
 pub(super) fn others(api: &Api) -> Result<Vec<CandidateInfo>, String> {
     let cluster = api.handle.cluster();
     if cluster.zookeeper().status().state != State::Connected {
-        return Err("ZooKeeper cannot be reached, which knows the other JobManagers".into());
+        return Err("cannot list the other JobManagers: ZooKeeper is unreachable".into());
     }
     let found = block_on(async { tokio::time::timeout(PATIENCE, cluster.candidates()).await });
-    let mut found = found.map_err(|_| "ZooKeeper does not answer".to_owned())?.map_err(|e| e.to_string())?;
+    let mut found =
+        found.map_err(|_| "the ZooKeeper request timed out".to_owned())?.map_err(|e| e.to_string())?;
     found.retain(|other| other.id != api.handle.id());
     found.dedup_by(|a, b| a.id == b.id);
     found.truncate(MAX_ASKED);
@@ -120,7 +121,7 @@ fn ask_all(
                 let answer = way.ask(&rest_address, &path, MAX_ANSWER_BYTES);
                 match tokio::time::timeout(PATIENCE, answer).await {
                     Ok(answer) => answer.and_then(|text| read(&text)),
-                    Err(_) => Err("it does not answer".to_owned()),
+                    Err(_) => Err("the request timed out".to_owned()),
                 }
             };
             // Whoever asked may have gone.
@@ -133,5 +134,5 @@ fn ask_all(
 
 fn read(text: &[u8]) -> Result<Vec<ClusterEvent>, String> {
     let answer = serde_json::from_slice::<Answer>(text);
-    answer.map(|answer| answer.events).map_err(|e| format!("what it answers is not understood: {e}"))
+    answer.map(|answer| answer.events).map_err(|e| format!("invalid response: {e}"))
 }

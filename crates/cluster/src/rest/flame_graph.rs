@@ -1,7 +1,7 @@
-//! `GET …/flamegraph`: where the time of a vertex goes, in the form of Flink's flame graphs.
+//! `GET …/flamegraph`: a vertex's time per operator, in the format of Flink's flame graphs.
 //!
-//! Flink samples the stacks of threads. Here the operators of a chain stand on each other, as they call each other, each with the time that was measured
-//! of it; functions inside of operators are not told apart.
+//! Flink samples thread stacks. Here, the operators of a chain are stacked in call order, each with its
+//! measured time. Functions inside an operator are not distinguished.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use super::vertices::{subtask_of_index, vertex_of};
 use crate::jobmanager::view::VertexView;
 use crate::time::now_ms;
 
-/// What Flink answers in the place of a time: the job has ended, and nothing is known yet.
+/// The value that Flink returns instead of a timestamp when the job has ended.
 const ENDED: i64 = -1;
 const WAITING: i64 = -3;
 
@@ -79,7 +79,7 @@ fn waiting(vertex: &VertexView) -> Vec<Value> {
         (ms(all) > 0).then(|| node(name, ms(all), Vec::new()))
     };
     let idle = of("(waiting for input)", "idleTimeMsPerSecond");
-    let held = of("(back pressure: waiting for those behind)", "backPressuredTimeMsPerSecond");
+    let held = of("(back pressure: waiting for downstream tasks)", "backPressuredTimeMsPerSecond");
     idle.into_iter().chain(held).collect()
 }
 

@@ -1,7 +1,9 @@
-//! From a JobManager that does not lead to the one that does, and from any to the one that has a session of the SQL Gateway.
+//! Forwards requests from a standby to the leader, and from any JobManager to the one that owns a SQL Gateway
+//! session.
 //!
-//! Invariants: a request is forwarded once. Whoever gets one that has been, and does not lead, says that there is no leader. The leader judges who
-//! asks for himself: the login goes with the request, and who is known by a certificate, which cannot, is sent to the leader.
+//! Invariants: a request is forwarded at most once; a non-leader that receives a forwarded request responds
+//! that there is no leader. The leader authenticates the client itself: credentials are forwarded with the
+//! request. A client certificate cannot be forwarded, so such a client is redirected to the leader.
 
 use std::sync::Arc;
 
@@ -18,7 +20,7 @@ use crate::access::User;
 use crate::peer;
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
-/// Paths that every JobManager answers for itself.
+/// Paths that every JobManager serves itself.
 const LOCAL: [&str; 6] =
     [own::LEADER, own::JOB_MANAGERS, events::PATH, prometheus::PATH, peer::LIVENESS, peer::READINESS];
 
@@ -38,7 +40,10 @@ pub(super) async fn to_leader(State(api): State<Arc<Api>>, request: Request, nex
             return sent_there(&api, request.uri(), &owner);
         }
         return forward(&api, request, &owner).await.unwrap_or_else(|reason| {
-            let message = format!("The JobManager that has this session, at {owner}, does not answer: {reason}. If it has died, open a new one.");
+            let message = format!(
+                "The JobManager that owns this session, at {owner}, does not respond: {reason}. If it \
+             has died, the session is lost: open a new one."
+            );
             RestError::new(StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         });
     }
@@ -51,7 +56,7 @@ pub(super) async fn to_leader(State(api): State<Arc<Api>>, request: Request, nex
     let (leads, leader) = match known {
         Ok(Ok(known)) => known,
         Ok(Err(error)) => return RestError::from(error).into_response(),
-        Err(_) => return no_leader("this JobManager is being stopped").into_response(),
+        Err(_) => return no_leader("this JobManager is shutting down").into_response(),
     };
     if leads {
         return next.run(request).await;
@@ -59,16 +64,16 @@ pub(super) async fn to_leader(State(api): State<Arc<Api>>, request: Request, nex
     let Some(leader) = leader.filter(|leader| leader.leader != api.handle.id()) else {
         let why = api.handle.cluster().trouble();
         let why = why.map_or_else(
-            || "nobody leads yet".into(),
-            |why| format!("nobody leads: {} {why}", api.handle.id()),
+            || "no leader has been elected yet".into(),
+            |why| format!("there is no leader: {} {why}", api.handle.id()),
         );
         return no_leader(&why).into_response();
     };
     if request.headers().contains_key(FORWARDED_BY) {
-        return no_leader("it changes just now").into_response();
+        return no_leader("the leader is changing").into_response();
     }
     if leader.rest_address.is_empty() {
-        return no_leader(&format!("{}, which leads, has no REST API", leader.leader)).into_response();
+        return no_leader(&format!("the leader {} has no REST API", leader.leader)).into_response();
     }
     if has_only_certificate {
         return sent_there(&api, request.uri(), &leader.rest_address);
@@ -110,7 +115,7 @@ fn no_leader(reason: &str) -> RestError {
 fn sent_there(api: &Api, uri: &Uri, leader: &str) -> Response {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let there = format!("{}://{leader}{path}", api.options.scheme());
-    let message = format!("You are known by your certificate, which only you can show: ask {there}");
+    let message = format!("A request with a client certificate cannot be forwarded: send it to {there}");
     let mut response = RestError::new(StatusCode::TEMPORARY_REDIRECT, message).into_response();
     if let Ok(there) = HeaderValue::from_str(&there) {
         response.headers_mut().insert(header::LOCATION, there);

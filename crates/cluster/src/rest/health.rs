@@ -1,4 +1,4 @@
-//! Whether this JobManager lives, and whether it is of use.
+//! The JobManager's liveness and readiness endpoints.
 
 use axum::http::StatusCode;
 use serde_json::json;
@@ -30,10 +30,10 @@ pub(super) fn ready(api: &Api, _: &Call) -> Result<Reply, RestError> {
 fn missing(leader: &str, zookeeper: State) -> Option<&'static str> {
     match (zookeeper, leader.is_empty()) {
         (State::Connected, false) => None,
-        (State::Connected, true) => Some("Not ready: nobody leads yet."),
+        (State::Connected, true) => Some("Not ready: no leader has been elected yet."),
         (State::Suspended, _) => Some("Not ready: there is no connection to ZooKeeper."),
-        (State::Lost, _) => Some("Not ready: the session at ZooKeeper has ended."),
-        (State::Closed, _) => Some("Not ready: there is no session at ZooKeeper any more."),
+        (State::Lost, _) => Some("Not ready: the ZooKeeper session has ended."),
+        (State::Closed, _) => Some("Not ready: the ZooKeeper session is closed."),
     }
 }
 

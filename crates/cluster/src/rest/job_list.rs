@@ -1,6 +1,7 @@
-//! `GET /v1/streamkeeper/overview`: jobs as somebody looks for them, those first that need him, with what the web page shows of each.
+//! `GET /v1/streamkeeper/overview`: the web UI's job list, with filtering and sorting. Jobs that need
+//! attention come first.
 //!
-//! Invariant: an answer is as long as what was asked for, however many jobs there are.
+//! Invariant: the size of a response depends on the requested limit, not on the number of jobs.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -17,13 +18,13 @@ use crate::trends::Trends;
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: usize = 1_000;
 
-/// Points of a job's small curve.
+/// Number of points in a job's sparkline.
 const POINTS: usize = 36;
 
-/// Without alerts, a job that has failed needs somebody for so long, in milliseconds.
+/// Without alerting, a failed job is flagged as needing attention for this long.
 const LATELY_MS: i64 = 24 * 3_600_000;
 
-/// Why somebody should look at a job.
+/// Why a job needs attention.
 #[derive(Debug, Clone, PartialEq)]
 struct Need {
     severity: Severity,
@@ -32,7 +33,7 @@ struct Need {
     text: String,
 }
 
-/// A job, and by what it is found and sorted.
+/// A job, with the values by which it is filtered and sorted.
 struct Entry<'a> {
     job: &'a JobView,
     need: Option<Need>,
@@ -42,7 +43,7 @@ struct Entry<'a> {
     busiest: Option<(String, f64)>,
 }
 
-/// What somebody looks for.
+/// Which jobs to list.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Show {
     All,

@@ -1,4 +1,4 @@
-//! Jobs: which there are, where each stands, what it is made of, and its end.
+//! REST handlers that list jobs, report a job's status and details, and cancel it.
 
 use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
 use crate::time::now_ms;
 
-/// States of tasks, in Flink's order.
+/// Task states, in Flink's order.
 pub(super) const TASK_STATES: [&str; 10] = [
     "CANCELING",
     "RUNNING",
@@ -24,7 +24,7 @@ pub(super) const TASK_STATES: [&str; 10] = [
     "FINISHED",
 ];
 
-/// States of jobs, in Flink's order.
+/// Job states, in Flink's order.
 const JOB_STATES: [&str; 11] = [
     "FINISHED",
     "RESTARTING",
@@ -250,7 +250,7 @@ pub(super) fn io_metrics<'a>(subtasks: impl IntoIterator<Item = &'a SubtaskView>
     })
 }
 
-/// Names of a task's sums in Flink's answers, and of the metrics behind them.
+/// The I/O fields of a task in Flink's responses, each with the metric that it sums.
 pub(super) const IO_METRICS: [(&str, &str); 7] = [
     ("read-bytes", "numBytesIn"),
     ("write-bytes", "numBytesOut"),

@@ -1,7 +1,7 @@
-//! Who asks, whether he may, and what is written down of it.
+//! Middleware that authenticates, authorizes and audits REST requests.
 //!
-//! Invariants: without a login every request is answered, as Flink does. With one, a request gets no further than this unless whoever sends it has
-//! the role that its path needs.
+//! Invariants: if authentication is not configured, every request is served, as in Flink. Otherwise a request
+//! proceeds only if its user has the role that the route requires.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -69,7 +69,7 @@ pub(super) async fn judge(State(api): State<Arc<Api>>, mut request: Request, nex
     entry.time_ms = now_ms();
     // It is written before anybody hears that something was done.
     if tokio::task::spawn_blocking(move || audit.write(&entry, is_refused || leads_nowhere)).await.is_err() {
-        tracing::error!("the audit log misses a request");
+        tracing::error!("a request could not be written to the audit log");
     }
     response
 }
@@ -88,7 +88,8 @@ async fn admit(
     let refused = match access.judge(authorization, certificate, peer).await {
         Ok(user) if user.role >= role => return Ok(Some(user)),
         Ok(user) => {
-            let message = format!("{} has the role `{}`, and {asked} needs `{role}`.", user.name, user.role);
+            let message =
+                format!("{} has the role `{}`, but {asked} requires `{role}`.", user.name, user.role);
             return Err((Some(user), RestError::new(StatusCode::FORBIDDEN, message).into_response()));
         }
         Err(refused) => refused,
@@ -96,13 +97,14 @@ async fn admit(
     let (status, message) = match refused {
         Refusal::Unknown => (
             StatusCode::UNAUTHORIZED,
-            "This needs a login: send a user's name and password, or a token (docs/rest.md, Login)."
+            "Authentication required: send a user name and password, or a token (docs/rest.md, Login)."
                 .to_owned(),
         ),
         Refusal::Wrong(message) => (StatusCode::UNAUTHORIZED, message),
-        Refusal::Busy => {
-            (StatusCode::SERVICE_UNAVAILABLE, "Too many passwords are being checked; try again.".to_owned())
-        }
+        Refusal::Busy => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "Too many password checks are in progress; try again.".to_owned(),
+        ),
     };
     let mut response = RestError::new(status, message).into_response();
     if status == StatusCode::UNAUTHORIZED {

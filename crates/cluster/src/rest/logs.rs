@@ -1,6 +1,8 @@
-//! What processes have logged and printed: the leader's from its own files, a TaskManager's in pieces over its connection.
+//! REST handlers for logs and standard output. The leader reads its own files, and fetches a TaskManager's in
+//! chunks over RPC.
 //!
-//! Invariant: an answer has at most [`MAX_LOG_BYTES`]: the end of a file, or what follows the byte that `from=` names.
+//! Invariant: a response has at most [`MAX_LOG_BYTES`]: the end of the file, or the bytes from the offset
+//! given by `from=`.
 
 use std::time::Duration;
 
@@ -12,10 +14,10 @@ use super::task_managers::find;
 use crate::rpc::message::{LogName, LogReply, LogRequest};
 use axum::http::StatusCode;
 
-/// How much of a file is sent.
+/// Maximum number of bytes of a file in one response.
 const MAX_LOG_BYTES: u64 = 16 << 20;
 
-/// How long a TaskManager may take for a piece.
+/// Timeout for fetching one chunk from a TaskManager.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// `GET /jobmanager/logs`.
@@ -72,7 +74,7 @@ fn of_task_manager(
     Ok(move |request| {
         api.handle.task_manager_log(&id, request, PATIENCE)?.ok_or_else(|| {
             let message =
-                format!("TaskManager {id} is not connected, or does not answer; its log is on its host.");
+                format!("TaskManager {id} is not connected, or does not respond; its log is on its host.");
             // Not 503: there is a leader, and asking again does not help.
             RestError::new(StatusCode::GATEWAY_TIMEOUT, message)
         })

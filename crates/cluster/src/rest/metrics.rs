@@ -1,6 +1,7 @@
-//! Metrics of subtasks, jobs and processes under Flink's names: without `get` which there are, with it their values.
+//! REST handlers for subtask, job and process metrics, under Flink's names. Without `get` they list the
+//! metrics; with it they return values.
 //!
-//! Flink's `Status.JVM.…` stand for the process: its heap is all the memory that it has in use.
+//! Flink's `Status.JVM.…` metrics describe the process: the heap is all the memory that it uses.
 
 use serde_json::{Map, Value, json};
 use streamkeeper_coordination::jobs::JobState;
@@ -15,7 +16,7 @@ use crate::jobmanager::view::{
 };
 use crate::time::now_ms;
 
-/// Values under their names.
+/// Metric values with their names.
 pub(super) type Metrics = Vec<(String, Value)>;
 
 /// `GET /jobmanager/metrics`.

@@ -1,19 +1,23 @@
-//! The REST API: Flink's paths and JSON, and under `/v1/streamkeeper` what Flink has no path for.
+//! The REST API: Flink's endpoints and JSON, plus extensions under `/v1/streamkeeper`.
 //!
-//! Only the leader answers; every other JobManager forwards to it. Everything is made from a view of the cluster by plain functions
-//! on threads that may block, a few at a time, beside one thread for all sockets. Invariant: whatever comes, the answer is JSON (but
-//! for the page and Prometheus), and an error is `{"errors": ["…"]}` with the status that Flink gives.
+//! Only the leader serves requests; other JobManagers forward to it. Handlers are plain functions over a view
+//! of the cluster, and run on a few blocking threads, while one thread handles all sockets. Invariant: every
+//! response is JSON (except for the web UI and Prometheus), and an error is `{"errors": ["…"]}` with the
+//! status code that Flink uses.
 //!
-//! - `login`: who may ask for what; `forward`: from a standby to the leader; `pages`: web pages that may not ask
-//! - `api`: a request; `reply`: an answer and an error; `options`: how it is served; `routes`: which path is whose
-//! - `cluster`, `configuration`, `task_managers`, `jobs`, `about`, `vertices`, `checkpoints`, `savepoints`, `rescaling`, `metrics`, `logs`: the answers, by topic, with
-//!   `statistics` (pure); `own`, `upgrade`, `documents`, `zookeeper`: ours, described by `openapi.json`
-//! - `alerts`: what is wrong, what is watched and who is told; `job_list`: jobs, those that need somebody first
-//! - `results`: the rows of queries; `gateway`: Flink's SQL Gateway, whose sessions each JobManager has for itself
-//! - `page`: the web page, which reads all of this; `scripts`: SQL that it has planned; `restorable`: what jobs can begin with; `trend`: the last hours for its charts
-//! - `throwable`: failures as Flink's Java clients read them
-//! - `events`: what has happened, of all JobManagers; `requests`: who has asked for what
-//! - `prometheus`, `health`: for those who watch from outside; each JobManager answers for itself
+//! - `login`: authentication and authorization; `forward`: forwarding to the leader; `pages`: cross-origin protection
+//! - `api`: requests; `reply`: responses and errors; `options`: server settings; `routes`: the route
+//!   table
+//! - `cluster`, `configuration`, `task_managers`, `jobs`, `about`, `vertices`, `checkpoints`, `savepoints`,
+//!   `rescaling`, `metrics`, `logs`: Flink's endpoints, with `statistics`; `own`, `upgrade`, `documents`,
+//!   `zookeeper`: extensions, described by `openapi.json`
+//! - `alerts`: alerts, rules and receivers; `job_list`: the web UI's job list
+//! - `results`: query results; `gateway`: Flink's SQL Gateway, whose sessions are local to each JobManager
+//! - `page`: the web UI; `scripts`: SQL planning for it; `restorable`: available checkpoints and savepoints;
+//!   `trend`: metric history for its charts
+//! - `throwable`: exceptions in the form that Flink's Java clients read
+//! - `events`: the journals of all JobManagers; `requests`: journal events for client requests
+//! - `prometheus`, `health`: monitoring endpoints, which each JobManager serves itself
 
 mod about;
 mod alerts;
@@ -76,19 +80,21 @@ use crate::process::ProcessMeter;
 use crate::time::Now;
 use crate::trends;
 
-/// Connections at once. With more, those give way that keep the server waiting.
+/// Maximum number of connections. Beyond it, connections that keep the server waiting are evicted.
 const MAX_CONNECTIONS: usize = 256;
 
-/// How long the body of a request may take.
+/// Timeout for receiving a request body.
 const BODY: Duration = Duration::from_secs(60);
 
-/// How often it is looked for idle sessions.
+/// How often idle SQL Gateway sessions are expired.
 const SESSIONS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Threads beside them, for what must not wait behind requests: health checks, passwords, the audit log.
+/// Additional threads for work that must not queue behind requests: health checks, password verification and
+/// the audit log.
 const MAX_BESIDE: usize = 4;
 
-/// A port for the REST API that is open, but not served yet. A JobManager that is started meanwhile can publish its address.
+/// A bound REST port that is not served yet. A JobManager that starts in the meantime can already publish its
+/// address.
 #[derive(Debug)]
 pub struct RestListener {
     listener: TcpListener,
@@ -165,7 +171,7 @@ impl RestListener {
                 }
             });
             if let Err(error) = served {
-                tracing::error!("the REST API is served no more: {error}");
+                tracing::error!("the REST server has stopped: {error}");
             }
             // Requests that still run must not hold up the end.
             runtime.shutdown_background();
@@ -205,12 +211,14 @@ async fn end_idle_sessions(api: Arc<Api>) {
         let (api, idle) = (api.clone(), api.sessions.take_idle(Instant::now()));
         let end = move || idle.iter().for_each(|session| gateway::sessions::end(&api.handle, session));
         if tokio::task::spawn_blocking(end).await.is_err() {
-            tracing::error!("queries of idle sessions run until the cluster misses their clients");
+            tracing::error!(
+                "cannot close idle sessions; their queries keep running until the client heartbeat times out"
+            );
         }
     }
 }
 
-/// Who is let in, how, and where it is written down what he does: the same for all ports that people use.
+/// Authentication, TLS and audit log, shared by all client-facing ports.
 #[derive(Debug, Clone)]
 pub struct Security {
     /// `None`: nobody has to log in.
@@ -221,7 +229,7 @@ pub struct Security {
     pub audit: Option<Arc<Audit>>,
 }
 
-/// A REST API that is served. Dropping it stops it.
+/// A running REST server. Dropping it stops it.
 #[derive(Debug)]
 pub struct RestServer {
     address: SocketAddr,
@@ -260,7 +268,7 @@ impl Drop for RestServer {
     fn drop(&mut self) {
         drop(self.stop.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread of the REST API has panicked");
+            tracing::error!("the REST server thread panicked");
         }
     }
 }

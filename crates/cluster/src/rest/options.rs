@@ -1,4 +1,4 @@
-//! How the REST API is served.
+//! The options of the REST server.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use crate::console::Console;
 use crate::logs::LogFiles;
 use crate::peer::tls::RestTls;
 
-/// What a keeper counts, in Prometheus' text format. It is read when somebody asks.
+/// Renders the embedded ZooKeeper server's metrics in Prometheus text format, on demand.
 #[derive(Clone)]
 pub struct KeeperMetrics(Arc<dyn Fn() -> String + Send + Sync>);
 
@@ -33,7 +33,7 @@ impl std::fmt::Debug for KeeperMetrics {
     }
 }
 
-/// What the SQL Gateway of a JobManager keeps at most.
+/// The limits of a JobManager's SQL Gateway.
 #[derive(Debug, Clone, Copy)]
 pub struct GatewayLimits {
     /// Sessions at once.
@@ -42,7 +42,7 @@ pub struct GatewayLimits {
     pub idleness: Duration,
 }
 
-/// How the REST API is served.
+/// The options of the REST server.
 #[derive(Debug, Clone)]
 pub struct RestOptions {
     /// What the process is configured with, to be shown. Values of keys that look like secrets are not.

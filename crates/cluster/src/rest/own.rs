@@ -1,4 +1,5 @@
-//! What Flink has no path for.
+//! REST handlers for Streamkeeper's extensions to Flink's API, such as job submission, the catalog and leader
+//! discovery.
 
 use std::str::FromStr;
 
@@ -16,10 +17,10 @@ use crate::job_id::JobId;
 use crate::jobmanager::view::{CheckpointView, Failure, JobView, NoticeView, VertexView};
 use crate::time::now_ms;
 
-/// Where a JobManager says who leads, without asking anybody.
+/// The endpoint at which a JobManager reports the leader, from its local state.
 pub(crate) const LEADER: &str = "/v1/streamkeeper/leader";
 
-/// Where it names the others.
+/// The endpoint at which a JobManager lists the other JobManagers.
 pub(super) const JOB_MANAGERS: &str = "/v1/streamkeeper/jobmanagers";
 
 #[derive(Deserialize)]
@@ -33,7 +34,7 @@ struct Submission {
 /// `POST /v1/streamkeeper/jobs`.
 pub(super) fn submit(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let Submission { id, spec } = serde_json::from_slice(&call.body)
-        .map_err(|e| RestError::bad_request(format!("the body is no submission of a job: {e}")))?;
+        .map_err(|e| RestError::bad_request(format!("invalid request body for a job submission: {e}")))?;
     let id = match id {
         Some(id) => JobId::from_str(&id).map_err(RestError::bad_request)?,
         None => JobId::random(),
@@ -176,7 +177,7 @@ pub(super) fn catalog(api: &Api, _: &Call) -> Result<Reply, RestError> {
 /// `POST /v1/streamkeeper/catalog`: changes of tables and views, all or none.
 pub(super) fn change_catalog(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let CatalogChanges { changes } = serde_json::from_slice(&call.body)
-        .map_err(|e| RestError::bad_request(format!("the body is no change of the catalog: {e}")))?;
+        .map_err(|e| RestError::bad_request(format!("invalid request body for a catalog change: {e}")))?;
     api.handle.change_catalog(&changes)?;
     Ok(json!({}).into())
 }

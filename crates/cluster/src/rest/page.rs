@@ -1,8 +1,9 @@
-//! The web page: files in the binary, which read everything else by the REST API. Each JobManager has them, whoever leads.
+//! Serves the web UI: static files embedded in the binary, which load all data through the REST API. Every
+//! JobManager serves them, leader or not.
 
 use super::api::{Api, Call, Reply, RestError};
 
-/// Where its files are.
+/// The URL prefix of the web UI's files.
 const BELOW: &str = "/page/";
 
 macro_rules! files {
@@ -74,7 +75,7 @@ pub(super) fn html(_: &Api, _: &Call) -> Result<Reply, RestError> {
 pub(super) fn file(_: &Api, call: &Call) -> Result<Reply, RestError> {
     let name = call.param("file");
     let found = FILES.iter().find(|(known, _)| *known == name);
-    let (_, text) = found.ok_or_else(|| RestError::not_found(format!("The page has no file {name}.")))?;
+    let (_, text) = found.ok_or_else(|| RestError::not_found(format!("The web UI has no file {name}.")))?;
     let kind =
         if name.ends_with(".css") { "text/css; charset=UTF-8" } else { "text/javascript; charset=UTF-8" };
     Ok(Reply::File(kind, text))

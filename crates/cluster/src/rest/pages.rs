@@ -1,4 +1,5 @@
-//! Web pages of others, which could have a visitor's browser submit jobs, are refused.
+//! Cross-origin (CSRF) protection: rejects requests from other sites' pages, which could make a visitor's
+//! browser submit jobs.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use streamkeeper_net::pages::Pages;
 use super::api::{Api, RestError};
 use super::options::RestOptions;
 
-/// What a browser says of the page that asks. Whoever has judged by it does not pass it on.
+/// The headers in which a browser describes the requesting page. They are not forwarded once they have been
+/// checked.
 pub(super) const MARKS: [HeaderName; 4] = [
     header::ORIGIN,
     HeaderName::from_static("sec-fetch-site"),
@@ -19,10 +21,10 @@ pub(super) const MARKS: [HeaderName; 4] = [
     HeaderName::from_static("sec-fetch-dest"),
 ];
 
-/// A longer path is cut in the log, in characters.
+/// Paths are truncated to this length in the log.
 const MAX_PATH: usize = 200;
 
-/// Keys whose values are names of this process, or of a proxy before it.
+/// Configuration keys whose values are host names of this process, or of a proxy in front of it.
 const NAMES: [&str; 2] = ["rest.address", "jobmanager.rpc.address"];
 
 /// The pages that may ask a JobManager which listens at `port`.
@@ -38,7 +40,7 @@ pub(super) async fn refuse_others(State(api): State<Arc<Api>>, request: Request,
             // A log keeps what others have done only if no stranger fills it.
             let path: String = request.uri().path().chars().take(MAX_PATH).collect();
             let reason_told: String = reason.chars().take(2 * MAX_PATH).collect();
-            tracing::info!(path, "refused a request to the REST API: {reason_told}");
+            tracing::info!(path, "rejected a REST request: {reason_told}");
             RestError::new(StatusCode::FORBIDDEN, reason).into_response()
         }
     }

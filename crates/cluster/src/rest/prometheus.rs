@@ -1,10 +1,13 @@
-//! `GET /metrics`: the metrics of the REST API in Prometheus' text format 0.0.4, under the names that Flink's reporter gives them.
+//! `GET /metrics`: the REST API's metrics in Prometheus text format 0.0.4, named as by Flink's Prometheus
+//! reporter.
 //!
-//! As there, every metric is a gauge, its name is `flink_<scope>_<name>`, the scope's variables are labels, and whatever is neither a
-//! letter, a digit, `:` nor `_` becomes `_`, in names and in labels; metrics that are no numbers are left out. What does not fit into
-//! [`MAX_BYTES`] is counted instead: subtasks go last, so that they are the first to be missing.
+//! As in Flink, every metric is a gauge named `flink_<scope>_<name>`, with the scope variables as labels. In
+//! names and labels, any character other than a letter, a digit, `:` or `_` becomes `_`. Non-numeric metrics
+//! are omitted. Samples beyond [`MAX_BYTES`] are omitted and counted; subtask metrics come last, so they are
+//! dropped first.
 //!
-//! Invariant: only the leader speaks of jobs and TaskManagers, so that sums over all JobManagers count nothing twice.
+//! Invariant: only the leader reports jobs and TaskManagers, so sums over all JobManagers count nothing
+//! twice.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -19,18 +22,18 @@ use crate::alerts::Shown;
 use crate::alerts::rules::ALL_RULES;
 use crate::jobmanager::view::{ClusterView, ProcessStatus};
 
-/// Where they are.
+/// The path of this endpoint.
 pub(super) const PATH: &str = "/metrics";
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Of the latencies of requests to ZooKeeper.
+/// The reported quantiles of ZooKeeper request latency.
 const QUANTILES: [&str; 5] = ["0", "0.5", "0.95", "0.99", "1"];
 
-/// Longer values of labels are cut, in characters.
+/// Label values are truncated to this length.
 const MAX_LABEL: usize = 500;
 
-/// All samples take no more, in bytes.
+/// Maximum total size of all samples.
 const MAX_BYTES: usize = 16 << 20;
 
 /// `GET /metrics`.
@@ -51,7 +54,7 @@ pub(super) fn metrics(api: &Api, _: &Call) -> Result<Reply, RestError> {
     Ok(Reply::Text(CONTENT_TYPE, Body::from(text)))
 }
 
-/// Samples by metric: the format wants all of a metric together.
+/// Samples grouped by metric, as the text format requires.
 struct Page {
     families: BTreeMap<String, Family>,
     left: usize,
@@ -86,7 +89,8 @@ impl Page {
             ("zookeeper_watch_events", metrics.watch_events),
         ]);
         for (quantile, ms) in QUANTILES.iter().zip(metrics.latency_ms.iter().flatten()) {
-            let help = || "of the latest requests of this JobManager, in milliseconds".to_owned();
+            let help =
+                || "latency of this JobManager's recent ZooKeeper requests, in milliseconds".to_owned();
             let family = "streamkeeper_zookeeper_request_latency_ms".to_owned();
             self.sample(family, help, &[("quantile", quantile)], &json!(ms));
         }
@@ -142,7 +146,7 @@ impl Page {
         for rule in ALL_RULES {
             let firing = shown.firing.iter().filter(|alert| alert.rule == rule.name).count();
             let family = "streamkeeper_alerts_firing".to_owned();
-            self.sample(family, || "alerts that last".to_owned(), &[("rule", rule.name)], &json!(firing));
+            self.sample(family, || "firing alerts".to_owned(), &[("rule", rule.name)], &json!(firing));
         }
     }
 

@@ -1,4 +1,4 @@
-//! An answer and an error, as the functions that answer give them.
+//! The response and error types of REST handlers.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use streamkeeper_dataflow::config::secret::hidden;
 
 use crate::error::Error;
 
-/// `Content-Type` of every answer but the page, as Flink writes it.
+/// The `Content-Type` of JSON responses, as Flink writes it.
 pub(super) const JSON: &str = "application/json; charset=UTF-8";
 
-/// Of the web page nothing but its own files is run or shown, and nobody else's page holds it.
+/// The web UI's Content Security Policy: it loads only its own files, and cannot be framed by another page.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; \
                                  base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 
-/// An answer.
+/// A successful response.
 pub(super) enum Reply {
     Json(StatusCode, Value),
     /// A text of this type.
@@ -56,7 +56,7 @@ impl IntoResponse for Reply {
     }
 }
 
-/// Why there is no answer.
+/// An error response.
 #[derive(Debug)]
 pub(super) struct RestError {
     pub(super) status: StatusCode,

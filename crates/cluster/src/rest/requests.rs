@@ -1,6 +1,6 @@
-//! Who asks for a change, and what is written down of that.
+//! Identifies the client of a mutating request, and records the request in the journal.
 //!
-//! Invariant: of a request's body nothing is written down, since it may hold secrets.
+//! Invariant: request bodies are never recorded, because they may contain secrets.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -15,10 +15,10 @@ use crate::job_id::JobId;
 use crate::journal::{Kind, Note};
 use crate::peer::forward_signature::{FORWARDED_BY, FORWARDED_FOR};
 
-/// More of what a client says of itself is not kept, in characters.
+/// The `User-Agent` header is truncated to this length.
 pub(super) const MAX_AGENT: usize = 100;
 
-/// Who asks: the user, if there is a login, `HOST:PORT`, and what the program says that it is.
+/// The client of a request: its user (if authenticated), `HOST:PORT` and user agent.
 pub(super) struct Client {
     pub(super) name: String,
     /// The user alone.

@@ -1,4 +1,4 @@
-//! A job that has failed is run again.
+//! The REST handler that reruns a failed job.
 
 use axum::http::StatusCode;
 use serde::Deserialize;
@@ -20,7 +20,7 @@ pub(super) fn rerun(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let Rerun { id } = match call.body.is_empty() {
         true => Rerun::default(),
         false => serde_json::from_slice(&call.body)
-            .map_err(|e| RestError::bad_request(format!("the body is not understood: {e}")))?,
+            .map_err(|e| RestError::bad_request(format!("invalid request body: {e}")))?,
     };
     let id = request_id("id", id)?;
     let new = id.parse().map_err(|_| RestError::bad_request("id: it must be 32 hexadecimal digits"))?;

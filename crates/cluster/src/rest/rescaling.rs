@@ -1,6 +1,8 @@
-//! The parallelism of a running job, as Flink's adaptive scheduler has it changed.
+//! REST handlers that rescale a running job, through the resource requirements API of Flink's adaptive
+//! scheduler.
 //!
-//! A job has one parallelism here: all vertices that run at it change together, those that always have fewer subtasks stay.
+//! A job has a single parallelism here: all vertices that run at it change together, and vertices with a
+//! fixed lower parallelism keep it.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +69,8 @@ fn parallelism(job: &JobView, wanted: &BTreeMap<String, Requirement>) -> Result<
             || lower_bound.is_some_and(|low| low < 1 || low > upper_bound)
         {
             return Err(format!(
-                "vertex {} ({}): bounds must be 1 or more, lower before upper, and at most {most} (pipeline.max-parallelism)",
+                "vertex {} ({}): the bounds must be at least 1 and at most {most} \
+                 (pipeline.max-parallelism), and the lower bound must not exceed the upper bound",
                 shape.id, shape.name
             ));
         }
@@ -79,5 +82,5 @@ fn parallelism(job: &JobView, wanted: &BTreeMap<String, Requirement>) -> Result<
             return Err("a job has one parallelism: give all its vertices the same upperBound".into());
         }
     }
-    found.ok_or_else(|| "the job is being started; try again".into())
+    found.ok_or_else(|| "the job is starting; try again".into())
 }

@@ -1,5 +1,6 @@
-//! Checkpoints in the directories: `GET /v1/streamkeeper/restorable`, those and the savepoints that a new job can begin with, also after ZooKeeper has
-//! lost all that it knew; `GET /v1/streamkeeper/needed-checkpoints`, those that `streamkeeper gc` leaves alone.
+//! REST handlers that list checkpoints. `GET /v1/streamkeeper/restorable` lists the checkpoints and
+//! savepoints from which a new job can start, even after ZooKeeper has lost its data. `GET
+//! /v1/streamkeeper/needed-checkpoints` lists those that `streamkeeper gc` must keep.
 
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 use super::api::{Api, Call, Reply, RestError};
 use crate::gc::{Restorable, needs, restorable};
 
-/// More are not listed.
+/// Maximum number of entries in a response.
 const MOST: usize = 50;
 
 /// What the jobs need, of each run.
@@ -22,7 +23,7 @@ pub(super) fn list(api: &Api, _: &Call) -> Result<Reply, RestError> {
     let savepoints = api.options.savepoints.as_deref();
     let found = restorable(api.options.checkpoints.as_deref(), savepoints, MOST);
     let found = found.map_err(|error| {
-        let message = format!("the checkpoints and savepoints cannot be listed: {error}");
+        let message = format!("cannot list checkpoints and savepoints: {error}");
         RestError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     })?;
     let shown = |path: &Path| path.display().to_string();

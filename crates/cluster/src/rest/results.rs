@@ -1,5 +1,5 @@
-//! `GET /v1/streamkeeper/jobs/:jobid/results`: the rows of a query, in pieces, for the client that has submitted it. With `form=text` each value is a
-//! text, for those who do not read Arrow.
+//! `GET /v1/streamkeeper/jobs/:jobid/results`: returns a query's rows in chunks to the client that submitted
+//! it. With `form=text`, values are returned as strings, for clients that cannot read Arrow.
 
 use std::time::Duration;
 
@@ -13,10 +13,12 @@ use super::api::{Api, Call, Reply, RestError, unresolved};
 use super::scripts;
 use axum::http::StatusCode;
 
-/// Bytes of rows in an answer unless a request says otherwise: heartbeats come by the same connection, behind them.
+/// Default size of the rows in a response. It is small because heartbeats queue behind them on the same
+/// connection.
 const DEFAULT_BYTES: u64 = 1 << 20;
 
-/// How long a TaskManager may take, since others wait for this thread. Then it is asked again.
+/// Timeout of a fetch from a TaskManager, after which it is repeated. Other requests wait for this thread
+/// meanwhile.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// What there is from a position on, at once. Whoever asks for it has what is before it.

@@ -1,7 +1,6 @@
-//! Which path is answered by which function, and what somebody must be allowed to ask it. Flink's paths are there with `/v1` before them as
-//! well.
+//! The route table: each path's handler and required role. Flink's paths are also served with a `/v1` prefix.
 //!
-//! Invariant: what does not stand here needs the highest role.
+//! Invariant: a path that is not listed here requires the highest role.
 
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ use super::{
 use crate::access::Role;
 use crate::peer::{self, forward_signature};
 
-/// What whoever asks must have, where there is a login.
+/// The role that a route requires when authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Needs {
     /// Nothing: load balancers and the like have no login.
@@ -34,9 +33,9 @@ type Routes = &'static [(MethodFilter, Needs, &'static str, Act)];
 
 const ANYBODY: Needs = Needs::Nothing;
 const SEE: Needs = Needs::Role(Role::See);
-/// Runs, changes and ends jobs.
+/// Required to run, change and stop jobs.
 const OPERATE: Needs = Needs::Role(Role::Operate);
-/// Changes what all jobs follow.
+/// Required to change configuration that affects all jobs.
 const ADMINISTER: Needs = Needs::Role(Role::Administer);
 
 const GET: MethodFilter = MethodFilter::GET;
@@ -168,7 +167,7 @@ const OWN: Routes = &[
     (GET, SEE, "/page.js", page::first_js),
 ];
 
-/// They are there behind each of its versions as well.
+/// The SQL Gateway's routes. They are also served under each of its version prefixes.
 const GATEWAY: Routes = &[
     (GET, SEE, "/info", gateway::info),
     (GET, SEE, "/api_versions", gateway::versions),

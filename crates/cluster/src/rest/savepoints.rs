@@ -1,6 +1,8 @@
-//! Savepoints, checkpoints on demand, and a job's end with a savepoint: all begin at once, and are looked after by the id of the request.
+//! REST handlers for savepoints, manual checkpoints and stop-with-savepoint. Each starts an asynchronous
+//! operation, which the client polls by its trigger id.
 //!
-//! What Flink calls cancelling with a savepoint (`cancel-job`) is an end with one here: what the savepoint does not hold is not written.
+//! Flink's cancel-with-savepoint (`cancel-job`) is executed as stop-with-savepoint: no output is written
+//! beyond what the savepoint covers.
 
 use std::path::PathBuf;
 
@@ -18,7 +20,7 @@ use crate::job_id::JobId;
 use crate::jobmanager::view::JobView;
 use crate::jobmanager::{Asked, Operation};
 
-/// What a failure is to Flink's clients.
+/// The exception class under which Flink's clients see a failure.
 const EXCEPTION: &str = "org.apache.flink.runtime.checkpoint.CheckpointException";
 
 #[derive(Deserialize, Default)]
@@ -48,7 +50,7 @@ struct Checkpoint {
     trigger_id: Option<String>,
 }
 
-/// What Flink has different kinds of; here they are all the same, and whole.
+/// Flink's checkpoint types. All of them are handled alike here, as a full checkpoint.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum CheckpointType {
@@ -58,7 +60,7 @@ enum CheckpointType {
     Incremental,
 }
 
-/// As with checkpoints.
+/// Flink's savepoint formats. Both are handled alike here.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum Format {
@@ -152,7 +154,7 @@ fn begin(api: &Api, call: &Call, id: Option<String>, trigger: Trigger) -> Result
     Ok(Reply::Json(StatusCode::ACCEPTED, json!({ "request-id": id })))
 }
 
-/// What has become of something: a checkpoint's number, or why there is none; `None`: nothing yet.
+/// An operation's result: a checkpoint id or an error. `None` while it is in progress.
 type Outcome = Option<Result<u64, String>>;
 
 fn of_job(api: &Api, call: &Call, what: &str) -> Result<(Trigger, Outcome), RestError> {
@@ -217,7 +219,7 @@ fn absolute(text: &str, property: &str) -> Result<PathBuf, RestError> {
         parse_directory(text).map_err(|e| RestError::bad_request(format!("{property} `{text}`: {e}")))?;
     if !is_absolute(&path) {
         let message =
-            format!("{property} `{text}`: it must be an absolute path, which all TaskManagers have");
+            format!("{property} `{text}`: it must be an absolute path that all TaskManagers can access");
         return Err(RestError::bad_request(message));
     }
     Ok(path)
@@ -240,14 +242,15 @@ fn malformed(error: serde_json::Error) -> RestError {
 fn too_much() -> RestError {
     RestError::new(
         StatusCode::SERVICE_UNAVAILABLE,
-        "The job is being started, or too many operations go on; try again.",
+        "The job is starting, or too many operations are in progress; try again.",
     )
 }
 
 fn unknown(call: &Call, what: &str) -> RestError {
     let id = call.param("triggerid");
     RestError::not_found(format!(
-        "There is no {what} operation with triggerId={id} (any more); after a change of leader, ask again."
+        "There is no {what} operation with triggerId={id} (any more); if the leader has changed, \
+         trigger it again."
     ))
 }
 

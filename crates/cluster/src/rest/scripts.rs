@@ -1,4 +1,5 @@
-//! SQL for clients that have no planner of their own: scripts are planned here, jobs are shown as scripts, and rows of queries as text.
+//! REST handlers for clients without a planner: they plan scripts, render jobs as scripts, and render query
+//! rows as text.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ struct Wanted {
 
 pub(super) fn console(api: &Api) -> Result<&Arc<dyn Console>, RestError> {
     let none = || {
-        let message = "The jobs of this cluster are a compiled program's: it takes no SQL.";
+        let message = "This cluster runs a compiled program, and does not accept SQL.";
         RestError::new(StatusCode::NOT_IMPLEMENTED, message)
     };
     api.options.console.as_ref().ok_or_else(none)
@@ -31,11 +32,13 @@ pub(super) fn console(api: &Api) -> Result<&Arc<dyn Console>, RestError> {
 pub(super) fn plan(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let console = console(api)?;
     let Wanted { script } = serde_json::from_slice(&call.body)
-        .map_err(|e| RestError::bad_request(format!("the body is no script: {e}")))?;
+        .map_err(|e| RestError::bad_request(format!("invalid request body for a script: {e}")))?;
     match console.plan(&script, &*api.handle.catalog()?) {
         Ok(script) => {
             let planned = serde_json::to_value(&script);
-            planned.map(Reply::from).map_err(|e| RestError::bad_request(format!("it cannot be told: {e}")))
+            planned
+                .map(Reply::from)
+                .map_err(|e| RestError::bad_request(format!("cannot serialize the plan: {e}")))
         }
         Err(ScriptError { message, place }) => {
             let place = place.map(|[line, column, end_line, end_column]| {

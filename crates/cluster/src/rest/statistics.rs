@@ -1,4 +1,4 @@
-//! Sums, means and percentiles, in Flink's forms: pure.
+//! Sums, means and percentiles in Flink's JSON formats. Performs no I/O.
 
 use serde_json::{Map, Value, json};
 
@@ -60,7 +60,7 @@ fn mean(values: &[i64]) -> i64 {
     sum(values) / (values.len() as i64).max(1)
 }
 
-/// What can be asked of a metric of several things: the `agg` of Flink's endpoints.
+/// The aggregations that the `agg` parameter of Flink's metric endpoints accepts.
 pub(super) const AGGREGATES: [&str; 4] = ["min", "max", "avg", "sum"];
 
 /// Those of `AGGREGATES` that were asked for, of values of which there is at least one.

@@ -1,6 +1,6 @@
-//! What is to be said of TaskManagers.
+//! REST handlers for TaskManagers.
 //!
-//! Flink's sizes of memory pools are 0 where there is no such pool: memory here is one heap.
+//! Flink's memory pool sizes are reported as 0 where no such pool exists: a process has a single heap here.
 
 use serde_json::{Map, Value, json};
 

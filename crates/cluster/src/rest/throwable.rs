@@ -1,13 +1,15 @@
-//! A failure as Flink's Java clients want it beside its text: an `org.apache.flink.util.SerializedThrowable` in the form of Java's object
-//! serialization. Without it they fail to read the answer, and ask on until their time is over.
+//! Encodes a failure as an `org.apache.flink.util.SerializedThrowable` in Java serialization format. Flink's
+//! Java clients require it beside the error text: without it they fail to parse the response, and retry until
+//! they time out.
 //!
-//! The form is that of the Java Object Serialization Specification, chapter 6. Fields that are left out of the stream are null to whoever
-//! reads it: what is left out here is the exception itself, in whose place Flink then shows this one.
+//! The format is defined in chapter 6 of the Java Object Serialization Specification. Fields that are omitted
+//! from the stream are read as null. The original exception is omitted here, so Flink shows this one instead.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// The longest message that is written, in UTF-16 units: a string of the stream has at most 65,535 bytes, three for each.
+/// Maximum message length in UTF-16 code units. A serialized string has at most 65,535 bytes, and a unit
+/// takes up to three.
 const MAX_UNITS: usize = 16_384;
 
 /// `serialVersionUID`s of the three classes.
@@ -22,9 +24,10 @@ const CLASS: u8 = 0x72;
 const OBJECT: u8 = 0x73;
 const STRING: u8 = 0x74;
 const END: u8 = 0x78;
-/// The class writes its fields as the stream's form says.
+/// The flag of a class whose fields use default serialization.
 const SERIALIZABLE: u8 = 2;
-/// The handle of the first string of the stream, the type of the first field: the outermost class has the one before it.
+/// The handle of the stream's first string, which is the type of the first field. The outermost class has the
+/// preceding handle.
 const STRING_TYPE: [u8; 4] = [0, 0x7e, 0, 1];
 
 /// An exception of this class with this message, in Base64.

@@ -1,4 +1,4 @@
-//! `GET /v1/streamkeeper/trends`: the last hours in numbers.
+//! `GET /v1/streamkeeper/trends`: the metric history of the last hours.
 
 use serde_json::{Map, Value, json};
 
@@ -6,7 +6,7 @@ use super::api::{Api, Call, Reply, RestError, unresolved};
 use crate::time::Now;
 use crate::trends::Of;
 
-/// More than is kept.
+/// Maximum time range of a request. It exceeds the retained history.
 const MAX_MINUTES: u32 = 7 * 24 * 60;
 
 /// Of a job, of a TaskManager, or, if neither is named, of the cluster: the last `minutes`, 15 unless said otherwise.

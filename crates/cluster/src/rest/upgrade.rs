@@ -1,4 +1,4 @@
-//! Another version of a running job.
+//! REST handlers that upgrade a running job to a new version.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,7 +13,8 @@ use super::api::{Api, Call, Reply, RestError, request_id};
 use super::savepoints;
 use crate::jobmanager::{Upgraded, Wanted};
 
-/// ZooKeeper tells the leader of what was written there within this time, unless it is away; and how often it is looked.
+/// How long to wait until the leader sees the request in ZooKeeper. That is enough unless ZooKeeper is
+/// unavailable.
 const SEEN: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(5);
 
@@ -35,7 +36,7 @@ struct Upgrade {
 pub(super) fn upgrade(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let job = api.job(call)?;
     let Upgrade { id, spec, parallelism, savepoint_directory, dry_run } = serde_json::from_slice(&call.body)
-        .map_err(|e| RestError::bad_request(format!("the body is no upgrade of a job: {e}")))?;
+        .map_err(|e| RestError::bad_request(format!("invalid request body for a job upgrade: {e}")))?;
     let id = request_id("id", id)?;
     if parallelism == Some(0) {
         return Err(RestError::bad_request("parallelism: it must be 1 or more"));

@@ -1,4 +1,4 @@
-//! The vertices of a job and their subtasks.
+//! REST handlers for a job's vertices and their subtasks.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::statistics::aggregate;
 use crate::jobmanager::view::{JobView, SubtaskView, VertexView};
 use crate::time::now_ms;
 
-/// States whose durations Flink tells.
+/// The states whose durations Flink reports.
 const TIMED: [&str; 5] = ["RUNNING", "CREATED", "DEPLOYING", "INITIALIZING", "SCHEDULED"];
 
 /// The vertex that a request is about, and which of the job's it is.
@@ -38,7 +38,7 @@ pub(super) fn subtask_of_index(vertex: &VertexView, index: usize) -> Result<&Sub
     vertex.subtasks.get(index).ok_or_else(missing)
 }
 
-/// Where TaskManagers are.
+/// The address of each TaskManager.
 struct Endpoints(BTreeMap<String, String>);
 
 impl Endpoints {

@@ -1,4 +1,4 @@
-//! What is in ZooKeeper, and its servers.
+//! REST handlers that browse znodes and report the status of the ZooKeeper servers.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +9,10 @@ use streamkeeper_zookeeper::{Options, block_on, compare_digests, four_letter_wor
 use super::api::{Api, Call, Reply, RestError};
 use crate::sealed;
 
-/// How long a server may take to answer.
+/// Timeout of a request to a server.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// How many servers are asked at most.
+/// Maximum number of servers that are queried.
 const MAX_SERVERS: usize = 16;
 
 /// `GET /v1/streamkeeper/zookeeper?path=/jobs`: a znode of the cluster, its text without secrets, and its children.
@@ -79,7 +79,10 @@ fn server(address: &str, options: &Options) -> Value {
     let start = Instant::now();
     let (answer, error) = match ask(address, "srvr", options) {
         Ok(answer) if answer.contains("Mode: ") => (answer, None),
-        Ok(_) => (String::new(), Some("it does not answer `srvr`: see 4lw.commands.whitelist".to_owned())),
+        Ok(_) => (
+            String::new(),
+            Some("the server does not respond to `srvr`: check 4lw.commands.whitelist".to_owned()),
+        ),
         Err(error) => (String::new(), Some(error.to_string())),
     };
     let told = srvr(&answer);

@@ -1,8 +1,8 @@
-//! One connection, after its handshake: a thread that reads, a thread that writes, and a bounded queue between the writer and
-//! whoever sends.
+//! An RPC connection after its handshake: a reader thread, a writer thread, and a bounded send queue.
 //!
-//! Invariant: messages of one direction arrive in the order in which they were sent, or [`Event::Closed`] comes, once, and nothing
-//! after it. Who has sent nothing for the timeout, or does not read what is sent to him, is disconnected.
+//! Invariant: messages in each direction arrive in order, or [`Event::Closed`] is delivered once, with
+//! nothing after it. A peer is disconnected if it sends nothing within the timeout, or does not read what is
+//! sent to it.
 
 use std::io::{BufReader, Write};
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use serde::de::DeserializeOwned;
 use super::frame;
 use super::stream::Stream;
 
-/// Frames that wait to be written.
+/// Maximum number of frames in the send queue.
 const MAX_QUEUED_FRAMES: usize = 16_384;
 
-/// Bytes that wait to be written.
+/// Maximum number of bytes in the send queue.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 
-/// How often each side says that it is there, and how long it may say nothing.
+/// The heartbeat interval and timeout of an RPC connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heartbeat {
     /// `heartbeat.interval`.
@@ -38,7 +38,7 @@ impl Default for Heartbeat {
     }
 }
 
-/// What comes from the other side.
+/// A message from the peer, or the end of the connection.
 #[derive(Debug)]
 pub(crate) enum Event<T> {
     /// A message; heartbeats are among them.
@@ -47,7 +47,7 @@ pub(crate) enum Event<T> {
     Closed(String),
 }
 
-/// The sending end; clones share it.
+/// The sending end of a connection. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Connection {
     queue: SyncSender<Vec<u8>>,
@@ -107,12 +107,12 @@ impl Connection {
         let sent = frame::encode(message).and_then(|frame| {
             let bytes = frame.len();
             if self.queued_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_QUEUED_BYTES {
-                return Err(format!("{MAX_QUEUED_BYTES} bytes wait to be sent"));
+                return Err(format!("{MAX_QUEUED_BYTES} bytes are waiting to be sent"));
             }
             self.queue.try_send(frame).map_err(|e| e.to_string())
         });
         if let Err(reason) = sent {
-            tracing::warn!("a connection is closed, its other side is behind: {reason}");
+            tracing::warn!("closing a connection whose peer is not keeping up: {reason}");
             self.close();
         }
     }
@@ -178,9 +178,9 @@ impl Writer {
 fn describe(error: &std::io::Error, timeout: Duration) -> String {
     match error.kind() {
         std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => {
-            format!("nothing came for {} ms", timeout.as_millis())
+            format!("nothing was received for {} ms", timeout.as_millis())
         }
-        std::io::ErrorKind::UnexpectedEof => "it was closed".into(),
+        std::io::ErrorKind::UnexpectedEof => "the connection was closed".into(),
         _ => error.to_string(),
     }
 }

@@ -1,13 +1,13 @@
-//! Frames: a length of four bytes, most significant first, and as many bytes of postcard.
+//! RPC framing: a four-byte big-endian length, followed by that many bytes of postcard.
 //!
-//! Invariant: no more than [`MAX_FRAME_BYTES`] are ever taken or sent, whatever a length says.
+//! Invariant: no more than [`MAX_FRAME_BYTES`] are allocated or sent, whatever a length field says.
 
 use std::io::{self, Read};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The longest frame. The largest message holds a job's configuration, which is at most 4 MiB.
+/// Maximum size of a frame. The largest message holds a job's configuration, which is at most 4 MiB.
 pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
 
 const LENGTH: usize = 4;
@@ -49,7 +49,7 @@ pub(crate) fn read<T: DeserializeOwned>(from: &mut impl Read, buffer: &mut Vec<u
     let (message, rest) = postcard::take_from_bytes(buffer)
         .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e.to_string()))?;
     if !rest.is_empty() {
-        let reason = format!("a frame has {} bytes behind its message", rest.len());
+        let reason = format!("a frame has {} trailing bytes after its message", rest.len());
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(message)

@@ -1,5 +1,5 @@
-//! What processes of a cluster say to each other. A connection begins with [`Hello`] and [`Welcome`]; the formats behind them are
-//! those of [`PROTOCOL`].
+//! The RPC messages between a cluster's processes. A connection starts with [`Hello`] and [`Welcome`]; the
+//! format of later messages depends on [`PROTOCOL`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -16,16 +16,17 @@ use crate::job_id::JobId;
 use crate::logs::{LogFile, LogFiles, LogPiece};
 use crate::process::ProcessStatus;
 
-/// The version of the messages. Version 9 adds [`FromTaskManager::Blocked`].
+/// The RPC protocol version. Version 9 adds [`FromTaskManager::Blocked`].
 pub(crate) const PROTOCOL: u32 = 9;
 
-/// The version of the previous release, which this one speaks too. That release accepts no other.
+/// The protocol version of the previous release, which this one also supports. That release accepts no other.
 pub(crate) const MIN_PROTOCOL: u32 = 8;
 
-/// How the [refusal](Welcome::Refused) of another version begins, in every release.
+/// The prefix of the [rejection](Welcome::Refused) of an unsupported version. It is the same in every
+/// release.
 pub(crate) const PROTOCOL_REFUSAL: &str = "this build speaks protocol";
 
-/// The first frame, from who connects.
+/// The first frame of a connection, sent by the connecting process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     /// The version that the connection is to use: from [`MIN_PROTOCOL`] to [`PROTOCOL`].
@@ -36,7 +37,7 @@ pub(crate) struct Hello {
     pub(crate) role: Role,
 }
 
-/// Who connects to a JobManager.
+/// The kind of process that connects to a JobManager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Role {
     /// A TaskManager, which [registers](FromTaskManager::Register) next.
@@ -55,7 +56,7 @@ pub(crate) enum Role {
     },
 }
 
-/// The answer.
+/// The JobManager's response to [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Welcome {
     /// This JobManager leads.
@@ -67,11 +68,11 @@ pub(crate) enum Welcome {
     Refused(String),
 }
 
-/// The [refusal](Welcome::Refused) of a TaskManager without the cluster's key, where it needs one.
+/// The [rejection](Welcome::Refused) of a TaskManager that lacks the cluster's key when one is required.
 pub(crate) const STRANGER: &str = "the cluster has users, so its TaskManagers have to be able to read its part of ZooKeeper: give this one the same settings of \
                         high-availability.zookeeper as the JobManagers have";
 
-/// From the leader to a TaskManager.
+/// A message from the leader to a TaskManager.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FromLeader {
     /// The sender's epoch. A TaskManager that knows of a higher one takes no notice.
@@ -80,7 +81,7 @@ pub(crate) struct FromLeader {
     pub(crate) command: Command,
 }
 
-/// What a TaskManager is told.
+/// A command to a TaskManager.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Command {
     /// The leader is there.
@@ -101,7 +102,7 @@ pub(crate) enum Command {
     FetchResults(u64, JobId, results::Request),
 }
 
-/// What a TaskManager needs to know of a job.
+/// What a TaskManager needs to plan and run a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OpenJob {
     /// Which.
@@ -116,7 +117,7 @@ pub(crate) struct OpenJob {
     pub(crate) fingerprint: u64,
 }
 
-/// From a TaskManager to the leader.
+/// A message from a TaskManager to the leader.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum FromTaskManager {
     /// The TaskManager is there.
@@ -141,7 +142,7 @@ pub(crate) enum FromTaskManager {
     Blocked(JobId, BlockedTasks),
 }
 
-/// What is asked of a TaskManager's log.
+/// A request to list or read a TaskManager's log files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LogRequest {
     /// Which files there are.
@@ -150,7 +151,7 @@ pub(crate) enum LogRequest {
     Read(LogName, u64),
 }
 
-/// A file of a process's log.
+/// Identifies one of a process's log files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LogName {
     /// The one that is being written.
@@ -161,7 +162,7 @@ pub(crate) enum LogName {
     Named(String),
 }
 
-/// What a TaskManager answers.
+/// A TaskManager's response to a log request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LogReply {
     /// Its files.
@@ -176,9 +177,7 @@ impl LogRequest {
     /// The answer, from these files. Blocks.
     pub(crate) fn answer(&self, files: Option<&LogFiles>) -> LogReply {
         let Some(files) = files else {
-            return LogReply::Missing(
-                "the process writes no log file; env.log.dir says where one would be".into(),
-            );
+            return LogReply::Missing("the process writes no log file; set env.log.dir to enable one".into());
         };
         match self {
             Self::List => LogReply::Files(files.list()),
@@ -194,7 +193,7 @@ impl LogRequest {
     }
 }
 
-/// A TaskManager, and what runs there.
+/// A TaskManager's registration: its slots, and the jobs that it runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registration {
     /// Its id and the end of its exchange.
@@ -205,7 +204,7 @@ pub(crate) struct Registration {
     pub(crate) jobs: BTreeSet<JobId>,
 }
 
-/// How a task does.
+/// A task's metrics and diagnostics.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskProgress {
     /// Which.

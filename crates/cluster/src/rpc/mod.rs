@@ -1,15 +1,17 @@
-//! How the processes of a cluster talk: frames of postcard over TCP, one connection from each TaskManager, and from each standby,
-//! to the leading JobManager.
+//! The control plane's RPC: postcard frames over TCP. Each TaskManager and each standby has one connection to
+//! the leading JobManager.
 //!
-//! Orders and reports are plain enums, all ends are of one build, and there is one stream of messages in each direction: an RPC
-//! framework would add a build step and a second form of every message, and nothing that is needed. So this module is small.
+//! Commands and reports are plain enums, all peers share their definitions, and each direction is a single
+//! message stream. An RPC framework would only add a build step and a second definition of every message, so
+//! none is used.
 //!
-//! - [`frame`]: lengths and bytes; [`message`]: what is said
-//! - [`stream`]: the connection's bytes, within TLS if that is on
-//! - [`server`]: the port and the handshake; [`connection`]: what follows it, with heartbeats and bounds
+//! - [`frame`]: framing; [`message`]: the messages
+//! - [`stream`]: the byte stream, with optional TLS
+//! - [`server`]: the listener and the handshake; [`connection`]: an established connection, with heartbeats
+//!   and bounded queues
 //!
-//! Whoever must know at once that a process has died keeps a connection to it: the system closes it. Whether a silent host is dead,
-//! nobody can know: `heartbeat.timeout` decides.
+//! A process death is detected at once, because the operating system closes its connections. An unresponsive
+//! host is declared dead after `heartbeat.timeout`.
 
 pub(crate) mod connection;
 pub(crate) mod frame;

@@ -1,7 +1,8 @@
-//! A JobManager's port: greets who connects, and hands on whom it knows what to do with.
+//! The JobManager's RPC listener: performs the handshake, and hands over the connections that it accepts.
 //!
-//! Invariant: who says nothing, or speaks another protocol or of another cluster, costs one thread for at most
-//! [`GREETING_TIMEOUT`], and there are at most [`MAX_GREETINGS`] of them: whoever has been silent for the longest time gives way.
+//! Invariant: a peer that sends nothing, or uses another protocol or cluster id, occupies one thread for at
+//! most [`GREETING_TIMEOUT`]. At most [`MAX_GREETINGS`] handshakes are pending; beyond that, the oldest is
+//! evicted.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -16,16 +17,16 @@ use super::stream::{RpcTls, Stream};
 use crate::lock::lock;
 use crate::misfit::{self, Side};
 
-/// How long the first frame may take, either way.
+/// Timeout of the first frame, in either direction.
 pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Connections that have not said who they are.
+/// Maximum number of connections that have not completed the handshake.
 const MAX_GREETINGS: usize = 256;
 
-/// Those, by the order in which they came.
+/// The connections that have not completed the handshake, in order of arrival.
 type Strangers = Mutex<BTreeMap<u64, TcpStream>>;
 
-/// The place of one of them.
+/// One connection's entry in [`Strangers`].
 struct Place {
     number: u64,
     strangers: Arc<Strangers>,
@@ -54,13 +55,13 @@ impl Drop for Place {
     }
 }
 
-/// An open port; closed when dropped.
+/// A listening RPC port. Dropping it closes the port.
 pub(crate) struct Server {
     address: SocketAddr,
     stopped: Arc<AtomicBool>,
 }
 
-/// What becomes of a connection: says it to the other side, and keeps the stream if it likes.
+/// Accepts or rejects a connection: sends the response, and may keep the stream.
 pub(crate) type OnHello = dyn Fn(Hello, Stream) + Send + Sync;
 
 impl Server {
@@ -88,11 +89,11 @@ impl Server {
                 let (cluster, tls, on_hello) = (cluster.clone(), tls.clone(), on_hello.clone());
                 let greet = move || {
                     if let Err(error) = greet(stream, place, &cluster, &tls, on_hello.as_ref()) {
-                        tracing::debug!("a connection was not greeted: {error}");
+                        tracing::debug!("an RPC handshake failed: {error}");
                     }
                 };
                 if let Err(error) = std::thread::Builder::new().name("rpc-greet".into()).spawn(greet) {
-                    tracing::warn!("a connection cannot be greeted: {error}");
+                    tracing::warn!("cannot start an RPC handshake: {error}");
                 }
             }
         };
@@ -229,7 +230,8 @@ pub(crate) fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
             }
         }
     }
-    let none = || io::Error::new(io::ErrorKind::NotFound, format!("{address} has no address"));
+    let none =
+        || io::Error::new(io::ErrorKind::NotFound, format!("{address} does not resolve to any IP address"));
     Err(failure.unwrap_or_else(none))
 }
 
@@ -308,7 +310,7 @@ mod tests {
         let accept =
             |_: Hello, mut stream: Stream| drop(answer(&mut stream, &Welcome::Accepted { epoch: 3 }));
         for (server, client, wanted) in
-            [(&with, &without, "it speaks TLS"), (&without, &with, "it speaks without TLS")]
+            [(&with, &without, "the peer uses TLS"), (&without, &with, "does not use TLS")]
         {
             let server =
                 Server::start("127.0.0.1:0", "/c", server.clone(), Arc::new(accept)).expect("a port");

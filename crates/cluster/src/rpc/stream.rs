@@ -1,7 +1,7 @@
-//! A connection's bytes, within TLS if that is on. One thread may read while another writes.
+//! The byte stream of an RPC connection, with optional TLS. One thread may read while another writes.
 //!
-//! Invariant: nobody waits for the network while he holds the session, so that a peer who does not read cannot keep anybody from
-//! reading.
+//! Invariant: no thread blocks on the network while it holds the TLS session's lock, so a peer that does not
+//! read cannot block this side's reader.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -14,10 +14,10 @@ use crate::error::Error;
 use crate::lock::lock;
 use crate::network::tls::{Sides, TlsSettings, server_name};
 
-/// Read from the socket at once, in bytes: a TLS record.
+/// Size of a socket read: one TLS record.
 const READ_BYTES: usize = 16 << 10;
 
-/// Both sides of TLS, ready for use; or none.
+/// The client and server TLS configuration for RPC, if TLS is enabled.
 #[derive(Clone, Default)]
 pub(crate) struct RpcTls(Option<Sides>);
 
@@ -56,14 +56,14 @@ impl RpcTls {
     }
 }
 
-/// The two ends of what both threads share.
+/// The TLS state that the reader and writer threads share.
 struct Session {
     connection: Mutex<Connection>,
     /// Held by whoever writes to the socket: records leave in the order in which they were sealed. Taken before `connection`.
     writing: Mutex<()>,
 }
 
-/// A connection.
+/// A TCP connection with optional TLS.
 pub(crate) struct Stream {
     socket: TcpStream,
     tls: Option<Arc<Session>>,

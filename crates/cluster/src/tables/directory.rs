@@ -1,6 +1,7 @@
-//! From a table's name to its shards, by ZooKeeper: the catalog names the job, and its assignment the TaskManagers. No JobManager is needed.
+//! Resolves a materialized table's name to its shards through ZooKeeper: the catalog names the job, and the
+//! job's assignment names the TaskManagers. No JobManager is needed.
 //!
-//! Invariant: while ZooKeeper is away, tables are where they were last.
+//! Invariant: while ZooKeeper is unavailable, the last known location is used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -19,16 +20,16 @@ use super::remote::{Peer, Remote};
 use crate::jobmanager::documents::AssignmentDetails;
 use crate::lock::lock;
 
-/// How long what ZooKeeper has said counts: while it works, and once it is doubted.
+/// How long a cached location is used: normally, and once it is suspected to be stale.
 const FRESH: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 
-/// For ZooKeeper.
+/// Timeout of a lookup in ZooKeeper.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A table that nobody has asked for in so long is forgotten, with its connections.
+/// A table that has not been accessed for this long is evicted, with its connections.
 const KEPT: Duration = Duration::from_secs(3600);
 
-/// The TaskManagers that this process has, or has had.
+/// The TaskManagers that run, or have run, in this process.
 static HERE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Says that a TaskManager is of this process: its shards are asked without the network.
@@ -36,7 +37,7 @@ pub(crate) fn is_here(worker: &str) {
     lock(&HERE).insert(worker.to_owned());
 }
 
-/// Who has the subtasks of which job.
+/// The lineage of a table's job, and the TaskManager of each subtask.
 #[derive(PartialEq)]
 struct Place {
     lineage: String,
@@ -49,7 +50,7 @@ struct Known {
     looked: Instant,
 }
 
-/// See the module.
+/// Resolves and caches the locations of materialized tables.
 pub(crate) struct Directory {
     cluster: Cluster,
     credentials: Credentials,
@@ -77,12 +78,13 @@ impl Directory {
             };
             match JobStore::new(self.cluster.clone()).get(&id.to_string()).await {
                 Err(Error::NoJob { .. }) => Ok(Err(Trouble::Gone(format!(
-                    "its job {id} is not there: ALTER MATERIALIZED TABLE … REFRESH computes it anew"
+                    "its job {id} does not exist: ALTER MATERIALIZED TABLE … REFRESH recomputes the table"
                 )))),
                 found => found.map(|job| place(&id.to_string(), &job)),
             }
         };
-        let looked = tokio::time::timeout(PATIENCE, look).await.map_err(|_| "ZooKeeper does not answer")?;
+        let looked =
+            tokio::time::timeout(PATIENCE, look).await.map_err(|_| "the ZooKeeper request timed out")?;
         looked.map_err(|error| error.to_string())
     }
 
@@ -117,8 +119,7 @@ impl queryable::Directory for Directory {
         let place = match block_on(self.look(table)) {
             Ok(place) => place,
             Err(reason) => {
-                return last
-                    .ok_or_else(|| Trouble::Passing(format!("it is not known where it is: {reason}")));
+                return last.ok_or_else(|| Trouble::Passing(format!("its location is unknown: {reason}")));
             }
         };
         let mut all = lock(&self.known);
@@ -143,10 +144,12 @@ fn place(id: &str, job: &Job) -> Result<Place, Trouble> {
             _ => "has ended".to_owned(),
         };
         return Err(Trouble::Gone(format!(
-            "its job {id} {how}: ALTER MATERIALIZED TABLE … RESUME goes on, and REFRESH computes it anew"
+            "its job {id} {how}: ALTER MATERIALIZED TABLE … RESUME resumes it, and REFRESH \
+             recomputes the table"
         )));
     }
-    let waits = || Trouble::Passing(format!("its job {id} has not been started: it may wait for slots"));
+    let waits =
+        || Trouble::Passing(format!("its job {id} has not been started: it may be waiting for slots"));
     let assignment = &job.assignment.as_ref().ok_or_else(waits)?.value;
     let details = AssignmentDetails::of(assignment).map_err(Trouble::Passing)?.ok_or_else(waits)?;
     let vertices = assignment.regions.iter().flat_map(|region| &region.subtasks);
@@ -155,7 +158,7 @@ fn place(id: &str, job: &Job) -> Result<Place, Trouble> {
     Ok(Place { lineage: details.lineage, workers })
 }
 
-/// A shard of this process, in whichever attempt.
+/// A shard in this process, of whichever attempt is current.
 struct Local {
     lineage: String,
     subtask: usize,

@@ -1,6 +1,8 @@
-//! How a materialized table and its job name each other, in the details of their documents. Pure.
+//! The references between a materialized table and its refresh job, stored in the details of their documents.
+//! Performs no I/O.
 //!
-//! Invariant: an [`Order`] travels in a change of the catalog, and is never written to ZooKeeper: the job's id takes its place.
+//! Invariant: an [`Order`] is passed inside a catalog change, but is never written to ZooKeeper: it is
+//! replaced with the job's id.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +14,13 @@ use streamkeeper_dataflow::queryable::TableName;
 
 use crate::job_id::JobId;
 
-/// The key of an object's details.
+/// The key in a catalog object's details.
 const MATERIALIZED: &str = "materialized";
 
-/// The key of a spec's details.
+/// The key in a job spec's details.
 const TABLE: &str = "table";
 
-/// What a spec says of the table that its job keeps.
+/// Marks a job spec as the refresh job of a materialized table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marker {
     /// Which one it is.
@@ -46,7 +48,7 @@ impl Marker {
     }
 }
 
-/// What is to become of a table's job.
+/// The requested action on a table's refresh job.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Wish {
@@ -63,7 +65,7 @@ pub enum Wish {
     Resume,
 }
 
-/// A wish, with what it takes.
+/// An action on a refresh job, with the spec and settings that it needs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Order {

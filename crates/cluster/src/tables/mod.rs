@@ -1,10 +1,12 @@
-//! Materialized tables in a cluster: an object of the catalog names the job whose subtasks have the rows.
+//! Materialized tables in a cluster. A table's catalog object references the job whose subtasks hold its
+//! rows.
 //!
-//! - `documents`: how the two name each other in ZooKeeper, pure
-//! - `directory`: from a table's name to its shards
-//! - `remote`: a shard in another process; `serve`: that process's side; `wire`: what they say, on the port of the exchange
+//! - `documents`: the references between table and job in ZooKeeper
+//! - `directory`: resolves a table's name to its shards
+//! - `remote`: the client for a shard in another process; `serve`: the server side; `wire`: their protocol,
+//!   on the data exchange port
 //!
-//! What becomes of the job when the catalog changes is in `jobmanager/tables.rs`.
+//! `jobmanager/tables.rs` starts and stops the job when the catalog changes.
 
 pub(crate) mod directory;
 mod documents;

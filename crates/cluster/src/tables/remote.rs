@@ -1,6 +1,6 @@
-//! A shard that another process has.
+//! The client for a materialized table's shard in another process.
 //!
-//! Invariant: a connection is used again only after an answer was read to its end.
+//! Invariant: a connection is reused only after a response was read completely.
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -16,20 +16,21 @@ use crate::key::{ClusterKey, prove};
 use crate::lock::lock;
 use crate::network::tls::{Sides, server_name};
 
-/// For a connection and for a status, and for anything else: a follower hears something every second.
+/// The timeout for connecting and for status requests, and the timeout for everything else. A subscriber gets
+/// a message every second.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
 
-/// Connections to a TaskManager that nobody uses: how many are kept, and for how long.
+/// The maximum number of idle connections per TaskManager, and how long they are kept.
 const IDLE: (usize, Duration) = (32, Duration::from_secs(60));
 
-/// By what a process is known to the cluster's TaskManagers.
+/// The credentials with which a process authenticates to the cluster's TaskManagers.
 #[derive(Clone)]
 pub(crate) struct Credentials {
     pub(crate) tls: Option<Sides>,
     pub(crate) key: Arc<ClusterKey>,
 }
 
-/// Another TaskManager.
+/// A remote TaskManager, with a pool of idle connections.
 pub(super) struct Peer {
     address: String,
     credentials: Credentials,
@@ -46,11 +47,11 @@ impl Peer {
         // They have probably all gone the same way.
         lock(&self.idle).clear();
         let reason = match error.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it does not answer".to_owned(),
-            io::ErrorKind::UnexpectedEof => "it has closed the connection".to_owned(),
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "the request timed out".to_owned(),
+            io::ErrorKind::UnexpectedEof => "the connection was closed".to_owned(),
             _ => error.to_string(),
         };
-        Trouble::Passing(format!("the TaskManager at {} has some of its rows: {reason}", self.address))
+        Trouble::Passing(format!("cannot read its rows from the TaskManager at {}: {reason}", self.address))
     }
 
     fn wire(&self) -> io::Result<Wire> {
@@ -59,7 +60,7 @@ impl Peer {
     }
 
     fn connect(&self) -> io::Result<Wire> {
-        let mut socket = Err(unexpected("its host has no address"));
+        let mut socket = Err(unexpected("the host name does not resolve to any address"));
         for address in self.address.to_socket_addrs()? {
             socket = socket.or_else(|_| TcpStream::connect_timeout(&address, PATIENCE.0));
         }
@@ -77,7 +78,7 @@ impl Peer {
         wire.put_magic();
         wire.send()?;
         let Message::Challenge { version: VERSION, nonce } = wire.take()? else {
-            return Err(unexpected("it speaks another version of the protocol"));
+            return Err(unexpected("the TaskManager uses another protocol version"));
         };
         let proof = block_on(self.credentials.key.shown()).map(|key| prove(&key, &nonce));
         wire.put(&Message::Proof(proof.unwrap_or_default()))?;
@@ -85,7 +86,7 @@ impl Peer {
     }
 }
 
-/// See the module.
+/// A shard of a materialized table in another process.
 pub(super) struct Remote {
     pub(super) peer: Arc<Peer>,
     pub(super) lineage: String,
@@ -130,7 +131,7 @@ impl Answer for Coming {
         match self.wire.take().map_err(|error| self.peer.trouble(&error))? {
             Message::Head(head) => Ok(head),
             Message::End(Err(trouble)) => Err(trouble),
-            _ => Err(self.peer.trouble(&unexpected("that is no answer"))),
+            _ => Err(self.peer.trouble(&unexpected("unexpected response message"))),
         }
     }
 
@@ -148,7 +149,7 @@ impl Answer for Coming {
                     }
                     return ended;
                 }
-                _ => return Err(broken(unexpected("that is no answer"))),
+                _ => return Err(broken(unexpected("unexpected response message"))),
             };
             if !each(piece) {
                 return Ok(());

@@ -1,6 +1,6 @@
-//! A TaskManager answers readers of its tables, on a thread for each.
+//! Serves a TaskManager's materialized table shards to readers, with one thread per reader.
 //!
-//! Invariant: in a cluster with logins, only who has the cluster's key gets rows.
+//! Invariant: if authentication is enabled, only readers that have the cluster's key get rows.
 
 use std::io;
 use std::sync::Arc;
@@ -16,23 +16,23 @@ use crate::key::{ClusterKey, is_proven};
 
 const MAX_READERS: usize = 2048;
 
-/// For a reader to show who he is, and for all that he does later: one whose own client is slow takes no rows for long.
+/// The timeout for a reader's authentication, and the timeout for everything later. A reader whose own client
+/// is slow may not read for a long time.
 const PATIENCE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
-/// Rows are sent when there are so many bytes of them, so that a short answer is one packet.
+/// Rows are buffered up to this size, so that a short response is one packet.
 const SEND_BYTES: usize = 32 << 10;
 
 /// What takes the connections of readers.
 pub(crate) fn readers(key: Arc<ClusterKey>) -> impl Fn(Wire) -> io::Result<()> + Send + Sync {
     let room = Arc::new(Semaphore::new(MAX_READERS));
     move |mut wire| {
-        let full = |_| {
-            io::Error::other(format!("{MAX_READERS} readers of tables are connected, which is the limit"))
-        };
+        let full =
+            |_| io::Error::other(format!("{MAX_READERS} table readers are connected, which is the limit"));
         let (place, key) = (room.clone().try_acquire_owned().map_err(full)?, key.clone());
         let serve = move || {
             if let Err(error) = admit(&mut wire, &key).and_then(|()| answer_all(&mut wire)) {
-                tracing::debug!(%error, "a reader of tables has gone");
+                tracing::debug!(%error, "a table reader disconnected");
             }
             drop(place);
         };
@@ -42,15 +42,19 @@ pub(crate) fn readers(key: Arc<ClusterKey>) -> impl Fn(Wire) -> io::Result<()> +
 
 fn admit(wire: &mut Wire, key: &ClusterKey) -> io::Result<()> {
     let mut nonce = [0; 16];
-    SystemRandom::new().fill(&mut nonce).map_err(|_| io::Error::other("the system gives no random bytes"))?;
+    SystemRandom::new()
+        .fill(&mut nonce)
+        .map_err(|_| io::Error::other("the system's random number generator failed"))?;
     wire.wait_at_most(PATIENCE.0)?;
     wire.put(&Message::Challenge { version: VERSION, nonce })?;
     wire.send()?;
-    let Message::Proof(proof) = wire.take()? else { return Err(unexpected("it has not said who it is")) };
+    let Message::Proof(proof) = wire.take()? else {
+        return Err(unexpected("the reader did not authenticate"));
+    };
     if block_on(key.shown()).is_some_and(|key| !is_proven(&key, &nonce, proof.as_bytes())) {
         block_on(key.doubt());
-        let reason = "the reader has not shown the cluster's key";
-        tracing::warn!("rows of a table are refused: {reason}");
+        let reason = "the reader did not authenticate with the cluster's key";
+        tracing::warn!("rejected a request for a table's rows: {reason}");
         wire.put(&Message::End(Err(Trouble::Passing(reason.into()))))?;
         return wire.send().and(Err(unexpected(reason)));
     }
@@ -60,7 +64,7 @@ fn admit(wire: &mut Wire, key: &ClusterKey) -> io::Result<()> {
 fn answer_all(wire: &mut Wire) -> io::Result<()> {
     loop {
         let Message::Ask { lineage, subtask, wanted, seen, what } = wire.take()? else {
-            return Err(unexpected("that is no question"));
+            return Err(unexpected("unexpected request message"));
         };
         let question = match what {
             What::Status => Question::Status,

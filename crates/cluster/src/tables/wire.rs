@@ -1,8 +1,10 @@
-//! What a reader of a table and a TaskManager say to each other.
+//! The wire protocol between a materialized table's reader and a TaskManager.
 //!
-//! The reader begins with [`MAGIC`], where a TaskManager would say who it is. All else is frames: a length (u32, little endian) and a [`Message`] in
-//! postcard; rows are a frame of their own behind the message that announces them. The TaskManager says `Challenge`, and the reader `Proof`. Then, again and
-//! again, the reader says `Ask`, and gets `Head`, any number of `Rows` and `Whole`, and `End`, which may come earlier with a trouble.
+//! The reader starts with [`MAGIC`], in place of a TaskManager's handshake. The rest consists of frames: a
+//! length (u32, little endian) and a [`Message`] in postcard. Rows follow in a separate frame after the
+//! message that announces them. The TaskManager sends `Challenge`, and the reader responds with `Proof`.
+//! Then, repeatedly, the reader sends `Ask`, and receives `Head`, any number of `Rows` and `Whole`, and
+//! `End`, which may come early with an error.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -16,7 +18,7 @@ use streamkeeper_dataflow::queryable::{Head, Trouble, Version, Wanted};
 pub(crate) const MAGIC: [u8; 4] = *b"SKTB";
 pub(super) const VERSION: u16 = 1;
 
-/// Of a message, and of the frame of a batch.
+/// Maximum size of a message.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 const MAX_ROWS_BYTES: usize = 1 << 30;
 
@@ -41,7 +43,7 @@ pub(super) enum Message {
     End(Result<(), Trouble>),
 }
 
-/// A question; the keys follow as rows.
+/// The kind of a read request. Lookup keys follow as rows.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum What {
     Status,
@@ -50,12 +52,12 @@ pub(super) enum What {
     Follow,
 }
 
-/// A socket, or TLS on one.
+/// A plain or TLS socket.
 pub(crate) trait Stream: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Stream for T {}
 
-/// One end of a connection. What is put is written when it is sent.
+/// One end of a connection. Messages are buffered until they are sent explicitly.
 pub(crate) struct Wire {
     stream: BufReader<Box<dyn Stream>>,
     /// For timeouts.

@@ -1,4 +1,5 @@
-//! What a TaskManager learns from ZooKeeper: who leads, and whether there is a connection. Its own znode is kept up meanwhile.
+//! The TaskManager's ZooKeeper watches: the current leader, and the connection state. Also keeps the
+//! TaskManager's own znode registered.
 
 use std::sync::mpsc::Sender;
 use std::time::Duration;
@@ -12,13 +13,13 @@ use super::link;
 use super::shell::Event;
 use crate::error::Result;
 
-/// Pause before what has ended is followed anew.
+/// Delay before a watch is re-established.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// What the leader's document is read for.
-const WHAT: &str = "see who leads";
+/// The name of the operation, for diagnostics when it is blocked.
+const WHAT: &str = "watch the leader";
 
-/// Followed until this is dropped.
+/// The running watches. Dropping this stops them.
 pub(super) struct Following(#[expect(dead_code, reason = "ends with this")] [Spawned; 2]);
 
 /// Follows both, and registers the TaskManager once the cluster is there, as `document` says it is by then.
@@ -47,7 +48,7 @@ pub(super) fn follow(
                 let now = document.borrow_and_update().clone();
                 match cluster.register_task_manager(&now) {
                     Ok(registered) => registration = Some(registered),
-                    Err(error) => tracing::error!("the TaskManager is not registered: {error}"),
+                    Err(error) => tracing::error!("cannot register the TaskManager: {error}"),
                 }
             }
             let mut followed = match cluster.watch_leader().await {
@@ -79,7 +80,7 @@ pub(super) fn follow(
                 match changed {
                     Ok(now) => shown = now,
                     Err(error) => {
-                        tracing::warn!("{error}; it is followed anew");
+                        tracing::warn!("{error}; re-establishing the watch");
                         break;
                     }
                 }

@@ -1,6 +1,7 @@
-//! One job in a TaskManager: its executor, and what is told of it.
+//! One job on a TaskManager: its executor, and its reports to the leader.
 //!
-//! Invariant: on each connection, what is reported follows the inventory, and what the inventory contains is not reported again.
+//! Invariant: on each connection, reports are sent after the task inventory, and do not repeat what the
+//! inventory contains.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use super::shell::Event;
 use crate::planner::{Planned, Planner};
 use crate::rpc::message::{OpenJob, TaskProgress};
 
-/// A job here.
+/// A job that has an executor on this TaskManager.
 pub(super) struct HostedJob {
     /// How it was opened.
     pub(super) open: OpenJob,
@@ -133,7 +134,7 @@ impl HostedJob {
     pub(super) fn fetch(&self, request: &results::Request) -> results::Reply {
         match &self.graph.results {
             Some(results) => results.fetch(request),
-            None => results::Reply::Refused("it is no query whose rows can be fetched".into()),
+            None => results::Reply::Refused("the job is not a query whose rows can be fetched".into()),
         }
     }
 
@@ -207,7 +208,7 @@ fn failure(error: RuntimeError) -> OperatorError {
 /// Plans a job as the leader has planned it.
 pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> OperatorResult<Planned> {
     let spec: JobSpec = serde_json::from_str(&open.spec)
-        .map_err(|e| OperatorError::fatal(format!("its spec is damaged: {e}")))?;
+        .map_err(|e| OperatorError::fatal(format!("the job's spec is corrupt: {e}")))?;
     let planned = planner.plan(&spec).map_err(|error| match error.may_pass {
         true => OperatorError::recoverable(error),
         false => OperatorError::fatal(error),
@@ -215,8 +216,8 @@ pub(super) fn plan(open: &OpenJob, worker: &Worker, planner: &dyn Planner) -> Op
     let fingerprint = planned.graph.fingerprint();
     if fingerprint != open.fingerprint {
         return Err(OperatorError::fatal(format!(
-            "TaskManager {} plans it differently (fingerprint {fingerprint:016x}, the JobManager's is {:016x}); \
-             run the same version of Streamkeeper everywhere",
+            "TaskManager {} planned a different job graph (fingerprint {fingerprint:016x}, the \
+             JobManager's is {:016x}); run the same version of Streamkeeper everywhere",
             worker.id, open.fingerprint
         )));
     }

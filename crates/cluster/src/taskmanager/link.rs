@@ -1,21 +1,21 @@
-//! To whom a TaskManager listens: a pure state machine.
+//! A pure state machine that tracks which leader a TaskManager is connected to.
 //!
-//! Invariants: it listens to the leader of the highest epoch that it has heard of, and to nobody of a lower one. While it hears of no
-//! leader its tasks go on. Only when it has had neither a leader nor ZooKeeper for the grace period do its sources pause, until it has
-//! either again.
+//! Invariants: the TaskManager obeys the leader of the highest epoch that it knows, and none of a lower
+//! epoch. Its tasks keep running without a leader. Its sources pause only after both the leader and ZooKeeper
+//! have been unreachable for the grace period, and resume when either is back.
 
 use std::time::Duration;
 
-/// Milliseconds of a clock that does not go back.
+/// Milliseconds on a monotonic clock.
 pub(crate) type Millis = u64;
 
-/// The longest pause between two attempts to reach a leader.
+/// The longest delay between attempts to connect to the leader.
 const MAX_PAUSE_MS: u64 = 500;
 
-/// The first.
+/// The first delay between attempts to connect to the leader.
 const FIRST_PAUSE_MS: u64 = 10;
 
-/// What a TaskManager learns.
+/// An input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Event {
     /// ZooKeeper says who leads.
@@ -35,7 +35,7 @@ pub(crate) enum Event {
     Tick,
 }
 
-/// What it does then.
+/// An action that the state machine requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// Try to reach the leader.
@@ -63,7 +63,7 @@ enum State {
     Connected(u64),
 }
 
-/// The state machine.
+/// The state of a TaskManager's connection to the leader.
 #[derive(Debug)]
 pub(crate) struct Link {
     grace: u64,

@@ -1,13 +1,14 @@
-//! A TaskManager: runs tasks, of any number of jobs, for whoever leads.
+//! The TaskManager: runs the tasks of any number of jobs for the current leader.
 //!
-//! It registers an ephemeral znode, learns from `leader/epoch` who leads, and connects to that JobManager: it says what runs here,
-//! then carries out orders and reports. It needs neither ZooKeeper nor a leader to go on with what runs. Invariant: tasks start and
-//! stop on an order of the leader of the highest epoch that is known here, and never for want of one.
+//! It registers an ephemeral znode, reads the leader from `leader/epoch`, and connects to that JobManager. It
+//! reports its running tasks, and then executes commands and sends reports. Running tasks need neither
+//! ZooKeeper nor a leader. Invariant: tasks start and stop only on a command from the leader of the highest
+//! known epoch, and never because there is no leader.
 //!
-//! - `link`: to whom it listens, pure
-//! - `hosted`: one job here; `pending`: one that is being planned or stopped
-//! - `shell`: the thread that does what `link` says and passes on orders and reports
-//! - `follow`: what is learnt from ZooKeeper
+//! - `link`: the state machine of the leader connection
+//! - `hosted`: one running job; `pending`: a job that is being planned or stopped
+//! - `shell`: the main thread, which executes the effects of `link` and relays commands and reports
+//! - `follow`: ZooKeeper watches
 
 mod follow;
 mod hosted;
@@ -43,7 +44,7 @@ use crate::tables::directory::{self, Credentials, Directory};
 use crate::tables::serve;
 use crate::time::now_ms;
 
-/// How a TaskManager is run.
+/// The options of a TaskManager.
 #[derive(Clone)]
 pub struct TaskManagerOptions {
     /// `taskmanager.resource-id`; its incarnation is put behind it.
@@ -86,7 +87,7 @@ impl TaskManagerOptions {
     }
 }
 
-/// A TaskManager of this process. Dropping it stops its tasks.
+/// A TaskManager in this process. Dropping it stops its tasks.
 pub struct TaskManager {
     id: String,
     events: mpsc::Sender<Event>,

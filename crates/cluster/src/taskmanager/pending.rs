@@ -1,12 +1,12 @@
-//! A job that is being planned here, or whose tasks are being stopped. Both may take a while, and may hang: what is to be done for the job
-//! afterwards waits, and nothing else does.
+//! A job that this TaskManager is planning, or whose tasks it is stopping. Both may be slow or hang, so later
+//! commands for the job are queued, and other jobs are not blocked.
 
 use crate::rpc::message::Command;
 
-/// Commands that wait at most.
+/// Maximum number of queued commands.
 const MAX_WAITING: usize = 1_000;
 
-/// The job.
+/// A job that is being planned or stopped, with its queued commands.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     /// It is being planned, for the connection of this attempt; `None`: its tasks are being stopped.

@@ -1,4 +1,4 @@
-//! The TaskManager's thread: does what the [`Link`] says, and passes on orders and reports.
+//! The TaskManager's main thread: executes the effects of the [`Link`], and relays commands and reports.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,13 +37,13 @@ use crate::rpc::server::negotiate;
 use crate::rpc::stream::{RpcTls, Stream};
 use crate::time::{monotonic_ms, now_ms};
 
-/// Where the TaskManager's document names the tasks that were left behind there.
+/// The key under which the TaskManager's document lists abandoned tasks, which did not stop when cancelled.
 pub(crate) const LEFT_BEHIND: &str = "left_behind";
 
-/// Tasks that it names at most.
+/// Maximum number of abandoned tasks that are listed.
 const MAX_TOLD: usize = 20;
 
-/// What the thread is told.
+/// An event for the main thread.
 pub(super) enum Event {
     /// Something for the link.
     Link(link::Event),
@@ -67,7 +67,7 @@ pub(super) enum Event {
     Stop,
 }
 
-/// What it works with.
+/// The settings and services of the main thread.
 pub(super) struct Setup {
     pub(super) cluster: String,
     pub(super) worker: Worker,
@@ -83,7 +83,7 @@ pub(super) struct Setup {
 }
 
 fn no_thread(error: &io::Error) -> OperatorError {
-    OperatorError::recoverable(format!("the system gives no thread to plan it on: {error}"))
+    OperatorError::recoverable(format!("cannot start a planner thread: {error}"))
 }
 
 pub(super) struct Shell {
@@ -166,7 +166,7 @@ impl Shell {
                 self.reached = None;
             }
             Event::Reached(attempt, Err(error)) => {
-                tracing::debug!("the leader cannot be reached: {error}");
+                tracing::debug!("cannot connect to the leader: {error}");
                 self.step(link::Event::Closed(attempt));
             }
             Event::Rpc(attempt, connection::Event::Message(FromLeader { epoch, command })) => {
@@ -174,13 +174,13 @@ impl Shell {
                     self.on_command(attempt, command);
                 } else if !matches!(command, Command::Heartbeat) {
                     tracing::warn!(
-                        "an order of epoch {epoch} is not carried out: epoch {} is known",
+                        "ignoring a command from epoch {epoch}: the current epoch is {}",
                         self.link.epoch()
                     );
                 }
             }
             Event::Rpc(attempt, connection::Event::Closed(reason)) => {
-                tracing::info!("the connection to the leader is gone: {reason}");
+                tracing::info!("lost the connection to the leader: {reason}");
                 self.step(link::Event::Closed(attempt));
             }
             Event::Report(job, instance, report) => {
@@ -228,7 +228,7 @@ impl Shell {
                 }
                 Effect::Pause(pause) => {
                     if pause {
-                        tracing::warn!("neither ZooKeeper nor a leader can be reached: sources pause");
+                        tracing::warn!("neither ZooKeeper nor a leader is reachable: pausing sources");
                     }
                     self.jobs.values().for_each(|job| job.pause_sources(pause));
                 }
@@ -279,7 +279,7 @@ impl Shell {
         match Connection::open(stream, self.setup.heartbeat, &heartbeat, on_event) {
             Ok(connection) => self.connection = Some((attempt, connection)),
             Err(error) => {
-                tracing::warn!("the leader was reached, but {error}");
+                tracing::warn!("cannot set up the connection to the leader: {error}");
                 let _ = self.events.send(Event::Link(link::Event::Closed(attempt)));
                 return;
             }
@@ -392,7 +392,7 @@ impl Shell {
             connection.send(&FromTaskManager::Log(number, reply));
         };
         if let Err(error) = std::thread::Builder::new().name("log-read".into()).spawn(read) {
-            tracing::warn!("the log is not read: {error}");
+            tracing::warn!("cannot read the log: {error}");
         }
     }
 
@@ -460,7 +460,7 @@ impl Shell {
 
     /// A job cannot be run here as it is now.
     fn give_up(&mut self, id: JobId, reason: OperatorError) {
-        tracing::warn!("job {id} cannot be run here as it is now: {reason}");
+        tracing::warn!("giving up job {id} on this TaskManager: {reason}");
         self.close(id);
         self.failed.insert(id, reason);
     }
@@ -489,7 +489,7 @@ impl Shell {
                 self.jobs.insert(id, job);
             }
             Err(reason) => {
-                tracing::warn!("job {id} cannot be run here: {reason}");
+                tracing::warn!("cannot run job {id} on this TaskManager: {reason}");
                 self.failed.insert(id, reason);
             }
         }

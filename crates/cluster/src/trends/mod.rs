@@ -1,11 +1,13 @@
-//! The last hours of a cluster in numbers, for the charts of the web page.
+//! The cluster's metric history of the last hours, for the web UI's charts.
 //!
-//! The JobManager that leads samples every [`INTERVAL`] what it sees of jobs, TaskManagers and ZooKeeper. Another leader begins anew. Samples
-//! go by the clock that does not jump; who asks is told when that was by the clock as it is then.
-//! Invariant: at most [`MAX_KEPT`] things are kept, each in some 30 KiB: 36 MiB in all. What is kept stays as long as it is there; of more, the
-//! later ones are not kept.
+//! The leading JobManager samples jobs, TaskManagers and ZooKeeper every [`INTERVAL`]. A new leader starts
+//! with an empty history. Samples use the monotonic clock, and are converted to wall-clock time when they are
+//! queried.
 //!
-//! - `ring`: samples in bounded memory; `sample`: what is measured of a view. Both are pure
+//! Invariant: at most [`MAX_KEPT`] entities are tracked, in about 30 KiB each, or 36 MiB in total. A tracked
+//! entity stays as long as it exists; beyond the limit, new ones are not tracked.
+//!
+//! - `ring`: samples in bounded memory; `sample`: the metrics taken from a cluster view. Neither performs I/O
 
 mod ring;
 mod sample;
@@ -20,13 +22,13 @@ use crate::jobmanager::view::{ClusterView, ProcessStatus};
 use crate::lock::lock;
 use crate::time::Now;
 
-/// How often it is looked.
+/// How often samples are taken.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Jobs, TaskManagers and the cluster itself.
+/// Maximum number of tracked entities: jobs, TaskManagers and the cluster itself.
 const MAX_KEPT: usize = 1_280;
 
-/// What numbers are of.
+/// The entity that a time series describes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Of {
     Cluster,
@@ -44,7 +46,7 @@ impl Of {
     }
 }
 
-/// What a JobManager has seen while it led.
+/// The metric history that a JobManager has collected while it led.
 #[derive(Debug, Default)]
 pub(crate) struct Trends(Mutex<State>);
 
@@ -54,7 +56,7 @@ struct State {
     kept: BTreeMap<Of, Kept>,
 }
 
-/// What is kept of one thing.
+/// The metric history of one entity.
 #[derive(Debug)]
 struct Kept {
     /// The look at which it was seen last.

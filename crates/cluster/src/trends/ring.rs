@@ -1,31 +1,32 @@
-//! Samples of a few measures over the last hours, in bounded memory: pure.
+//! Multi-resolution ring buffers that hold several hours of metric samples in bounded memory. Performs no
+//! I/O.
 //!
-//! Invariant: the older a value, the coarser its step, and each ring holds the newest of its steps, without a gap between them. Times are of a
-//! clock that does not go back; what comes late all the same counts for the latest step.
+//! Invariant: older values have a coarser resolution, and each ring holds its most recent steps without gaps.
+//! Times are monotonic; a sample that nevertheless arrives late counts for the latest step.
 
 use std::collections::VecDeque;
 
-/// Steps in milliseconds, and how many of each are kept: a quarter of an hour, two hours, a day.
+/// The step in milliseconds and the length of each ring: 15 minutes, two hours, and a day.
 const LEVELS: [(i64, usize); 3] = [(5_000, 180), (30_000, 240), (300_000, 288)];
 
-/// How samples within a step become one value.
+/// How the samples within one step are aggregated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Merge {
     Mean,
     Highest,
 }
 
-/// What is measured, and how it is merged.
+/// The sampled metrics, each with its aggregation.
 pub(crate) type Measures = &'static [(&'static str, Merge)];
 
-/// All that is kept of one thing.
+/// The samples of one entity, at all resolutions.
 #[derive(Debug, Clone)]
 pub(super) struct Samples {
     measures: Measures,
     rings: [Ring; LEVELS.len()],
 }
 
-/// Values at equal steps. NaN stands for none.
+/// Values at equal steps. NaN marks a missing value.
 #[derive(Debug, Clone)]
 struct Ring {
     step_ms: i64,
@@ -38,7 +39,7 @@ struct Ring {
     counts: Vec<u32>,
 }
 
-/// Values for who asks.
+/// The values of a queried time range.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Window {
     /// When the first step began.

@@ -1,4 +1,4 @@
-//! What is measured of a cluster, its jobs and its processes: pure.
+//! Extracts the sampled metrics of the cluster, its jobs and its processes. Performs no I/O.
 
 use streamkeeper_coordination::jobs::JobState;
 
@@ -18,7 +18,8 @@ pub(super) const OF_CLUSTER: Measures = &[
 pub(super) const OF_PROCESS: Measures =
     &[("memory_bytes", Merge::Mean), ("cpu_percent", Merge::Mean), ("open_files", Merge::Mean)];
 
-/// Rates are in a second, over all sources or sinks; busy and back-pressured are those of the busiest subtask.
+/// A job's metrics. Rates are per second, over all sources or sinks; busy and back-pressured time are those
+/// of the busiest subtask.
 pub(super) const OF_JOB: Measures = &[
     ("rows_in_per_s", Merge::Mean),
     ("rows_out_per_s", Merge::Mean),
@@ -53,7 +54,7 @@ pub(super) fn of_process(process: &ProcessStatus) -> [Option<f64>; OF_PROCESS.le
     [Some(process.resident_bytes as f64), Some(cpu), Some(process.open_files as f64)]
 }
 
-/// What a job had counted at some time: rows that its sources had read and its sinks had written.
+/// A job's row counters at one time: rows read by its sources, and rows written by its sinks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counted {
     at_ms: u64,

@@ -69,7 +69,7 @@ def savepoints(flink, job):
     check("the savepoint is there", path and os.path.exists(f"{path}/_metadata"))
     flink.does(["savepoint", "-d", path, *flink.at], f"Savepoint '{path}' disposed.")
     check("the savepoint is gone", path and not os.path.exists(path))
-    flink.refuses(["savepoint", "-d", path, *flink.at], "it is no savepoint", path)
+    flink.refuses(["savepoint", "-d", path, *flink.at], "it is not a savepoint", path)
     flink.refuses(["savepoint", job, "/proc/savepoints", *flink.at], "savepoint /proc/savepoints/", "No such file")
     own = f"{flink.cluster.directory}/data/savepoints"
     (path,) = flink.does(["savepoint", job, *flink.at], f"Savepoint completed. Path: file:({own}/savepoint-.*)")

@@ -233,7 +233,7 @@ def slow_job(browser):
     script = SCRIPT.replace("WHERE prize > CAST(CONFIG('rules', 'least') AS BIGINT)", f"WHERE {slow} > 0").replace("'300'", "'5000'")
     query(browser, script.replace(NAME, "prices"), "Submitted: prices")
     browser.click("prices", "//div[@class='output']")
-    browser.see("Running", r"\d+ % busy", "could read more|bottleneck|sets the pace")
+    browser.see("Running", r"\d+ % busy", "could read faster|bottleneck|sets the pace")
     return re.search(r"jobs/(\w+)", browser.js("location.hash")).group(1)
 
 

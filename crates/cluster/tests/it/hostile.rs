@@ -61,12 +61,12 @@ fn who_breaks_the_protocol_loses_its_connection_and_the_reason_is_told() {
     type Attack = fn(u64) -> Vec<u8>;
     let attacks: [(Attack, &str); 9] = [
         (|handle| frame(1, handle, &[0; CAPACITY / 2]).repeat(3), "without credit"),
-        (|handle| header(1, handle, u32::MAX), "is not allowed"),
-        (|handle| header(2, handle, 9 << 20), "is not allowed"),
-        (|handle| frame(2, handle, b"").repeat(10_000), "controls"),
-        (|handle| frame(9, handle, b""), "no header"),
+        (|handle| header(1, handle, u32::MAX), "invalid length"),
+        (|handle| header(2, handle, 9 << 20), "invalid length"),
+        (|handle| frame(2, handle, b"").repeat(10_000), "control messages"),
+        (|handle| frame(9, handle, b""), "invalid frame header"),
         (|_| frame(3, 1, &[1; 44]).repeat(2), "opened twice"),
-        (|_| frame(3, 1, &[1; 43]), "is not allowed"),
+        (|_| frame(3, 1, &[1; 43]), "invalid length"),
         (|handle| frame(1, handle, b"x")[..10].to_vec(), "closed"),
         (|handle| header(1, handle, 200 << 20), "closed"),
     ];
@@ -134,7 +134,7 @@ fn who_connects_anew_takes_the_place_of_its_old_connection() {
     let (mut old, _stream, _) = victim(&a, 1);
     let _new = connect(&a);
     let error = old.try_receive().expect_err("lost").to_string();
-    assert!(error.contains("anew"), "{error}");
+    assert!(error.contains("reconnected"), "{error}");
     eventually("the new one is there", || a.stats().connections == 1);
 }
 

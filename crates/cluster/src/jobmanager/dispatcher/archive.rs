@@ -1,16 +1,16 @@
-//! Jobs that have ended under this leader, as they were seen last: what ZooKeeper keeps of them is their result alone.
+//! The last in-memory state of jobs that ended under this leader. ZooKeeper stores only their results.
 //!
-//! Invariant: the latest [`MAX_ARCHIVED`] are kept.
+//! Invariant: the latest [`MAX_ARCHIVED`] jobs are retained.
 
 use std::collections::VecDeque;
 
 use crate::job_id::JobId;
 use crate::jobmanager::job::ManagedJob;
 
-/// Jobs that are kept.
+/// Maximum number of archived jobs.
 const MAX_ARCHIVED: usize = 100;
 
-/// Jobs that have ended.
+/// The jobs that ended most recently.
 #[derive(Default)]
 pub(crate) struct Archive(VecDeque<(JobId, ManagedJob)>);
 

@@ -1,6 +1,6 @@
-//! How a job ends: of itself, by a user, or because it cannot go on.
+//! Job termination: a job finishes, is cancelled, or fails.
 //!
-//! Invariant: it has ended when its result is written, and not before: where ZooKeeper refuses that, it is tried again.
+//! Invariant: a job has ended only once its result is stored. If ZooKeeper rejects that write, it is retried.
 
 use streamkeeper_coordination::jobs::JobState;
 use streamkeeper_dataflow::job::JobStatus;
@@ -81,7 +81,7 @@ impl Dispatcher {
     /// A job's result cannot be written: until it is, the job has not ended, and is not shown so.
     pub(super) fn on_not_ended(&mut self, termination: Box<Termination>, reason: &str) {
         let id = termination.job;
-        let retry_ms = self.back_off(id, format!("its end cannot be written to ZooKeeper: {reason}"));
+        let retry_ms = self.back_off(id, format!("cannot write the job's result to ZooKeeper: {reason}"));
         if let Some(job) = self.jobs.get_mut(&id) {
             job.phase = Phase::Ending(Some(Unwritten { termination, retry_ms }));
         }

@@ -1,4 +1,4 @@
-//! What a dispatcher learns, and what it has done then.
+//! The inputs (events) and outputs (effects) of the dispatcher's state machine.
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -22,7 +22,7 @@ use crate::jobmanager::job::start::{StartOrder, Started};
 use crate::journal::Note;
 use crate::rpc::message::{Command, FromTaskManager, LogReply, LogRequest};
 
-/// What a dispatcher learns.
+/// An input of the dispatcher.
 pub(crate) enum Event {
     /// Time has passed.
     Tick,
@@ -70,7 +70,7 @@ pub(crate) enum Event {
     FetchResults(JobId, results::Request, Sender<results::Reply>),
 }
 
-/// What is done then, in this order.
+/// An action that the dispatcher requests. Effects are executed in order.
 pub(crate) enum Effect {
     /// Write it into the journal.
     Record(Note),

@@ -1,4 +1,4 @@
-//! What ZooKeeper shows of jobs: which there are, and what is wanted of them.
+//! Reacts to changes of the jobs in ZooKeeper: new jobs, and their desired state.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ impl Dispatcher {
         self.ended.retain(|job| jobs.job(&job.to_string()).is_some());
         for (id, documents) in jobs.live() {
             let Ok(id) = id.parse::<JobId>() else {
-                tracing::warn!("job `{id}` is ignored: its id is not 32 hexadecimal digits");
+                tracing::warn!("ignoring job `{id}`: its id is not 32 hexadecimal digits");
                 continue;
             };
             self.on_submitted(id, String::new());

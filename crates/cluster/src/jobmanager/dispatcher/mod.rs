@@ -1,14 +1,17 @@
-//! One leader's jobs and TaskManagers: a pure state machine, but for the slots and `status` documents that masters share with it.
+//! The dispatcher: manages one leader's jobs and TaskManagers. It is a pure state machine, except for the
+//! slots and `status` documents that it shares with job masters.
 //!
-//! `step` takes an event and gives effects, which `leader` carries out. Invariant: a job is started only when each TaskManager that may have
-//! tasks of it has said so, or is dead, or has had its time.
+//! `step` takes an event and returns effects, which `leader` executes. Invariant: a job is started only after
+//! every TaskManager that may run its tasks has reported them, died, or timed out.
 //!
 //! - `event`: events and effects
-//! - `jobs`: what ZooKeeper shows of jobs; `recovery`: from a job's documents to its master, and to the next one; `end`: how a job ends
-//! - `rescale`, `upgrade`: jobs that are changed while they run
-//! - `task_managers`: how they register, break off, come back and are lost; `reports`: what they say
-//! - `requests`: what users ask for, with `operations` that go on in the background, and `pending_requests` to TaskManagers
-//! - `archive`: jobs that have ended
+//! - `jobs`: job changes in ZooKeeper; `recovery`: starting and replacing a job's master; `end`: job
+//!   termination
+//! - `rescale`, `upgrade`: changes to running jobs
+//! - `task_managers`: registration, disconnection, reconnection and loss; `reports`: messages from
+//!   TaskManagers
+//! - `requests`: user requests, with asynchronous `operations` and `pending_requests` to TaskManagers
+//! - `archive`: ended jobs
 
 mod archive;
 mod end;
@@ -48,7 +51,7 @@ use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, LogReply};
 use crate::time::Now;
 
-/// The state machine.
+/// The state machine that manages a leader's jobs and TaskManagers.
 pub(crate) struct Dispatcher {
     jobs: BTreeMap<JobId, ManagedJob>,
     /// Those that have registered, and are not lost.
@@ -83,7 +86,7 @@ pub(crate) struct Dispatcher {
     effects: Vec<Effect>,
 }
 
-/// A TaskManager that has registered.
+/// A registered TaskManager.
 #[derive(Debug, Default)]
 pub(crate) struct TaskManager {
     /// The jobs whose inventories are still to come, for which master; 0: with its registration.

@@ -1,7 +1,8 @@
-//! What users have asked for and need not wait for, until they look what has become of it: pure, and bounded.
+//! Tracks asynchronous operations, such as savepoints and savepoint disposal, so that clients can poll their
+//! result. Performs no I/O.
 //!
-//! Invariant: what has been begun is kept until it has ended, and then while it is one of the latest [`MAX_OPERATIONS`]. A leader knows
-//! those that it was asked for itself.
+//! Invariant: an operation is retained while it runs, and afterwards while it is among the latest
+//! [`MAX_OPERATIONS`]. Only the leader that accepted it knows it.
 
 use std::collections::VecDeque;
 
@@ -11,10 +12,10 @@ use streamkeeper_dataflow::job::trigger::Trigger;
 use crate::job_id::JobId;
 use crate::journal::{Kind, Note};
 
-/// So many are kept.
+/// Maximum number of operations that are retained.
 pub(crate) const MAX_OPERATIONS: usize = 256;
 
-/// What was asked for, and of which job.
+/// The kind of an asynchronous operation, and the job that it targets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Asked {
     /// A checkpoint, a savepoint, or the end with one.
@@ -42,7 +43,7 @@ impl Asked {
     }
 }
 
-/// Something that goes on in the background.
+/// An asynchronous operation, with its result once it has finished.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
     /// 32 hexadecimal digits.
@@ -53,7 +54,7 @@ pub struct Operation {
     pub outcome: Option<Result<CheckpointId, String>>,
 }
 
-/// All of them, oldest first.
+/// All tracked operations, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Operations(VecDeque<Operation>);
 

@@ -1,17 +1,18 @@
-//! What TaskManagers were asked, for their logs or for the rows of a query, and who waits for the answers: bounded.
+//! A bounded table of outstanding requests to TaskManagers (for logs or query results), with the callers that
+//! wait for the responses.
 //!
-//! Invariant: whoever asked is answered once, or learns that nobody will answer: the sender is dropped when the TaskManager is lost, or
-//! when [`MAX_WAITING`] others have asked since.
+//! Invariant: each caller gets one response, or learns that none will come: the sender is dropped when the
+//! TaskManager is lost, or after [`MAX_WAITING`] newer requests.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::Sender;
 
 use streamkeeper_dataflow::executor::order::WorkerId;
 
-/// Requests that wait for their answers.
+/// Maximum number of outstanding requests.
 const MAX_WAITING: usize = 64;
 
-/// Requests whose answers are of this type.
+/// Outstanding requests with responses of type `T`.
 pub(crate) struct PendingRequests<T> {
     waiting: VecDeque<(u64, WorkerId, Sender<T>)>,
     next: u64,

@@ -1,6 +1,7 @@
-//! From a job's documents to its master, and from one master to the next.
+//! Job recovery: reads a job's documents and starts a job master for it, replacing the previous one.
 //!
-//! A new leader does this with all jobs, and any leader with a job whose master may have missed something, or is to be another one.
+//! A new leader recovers all jobs. Any leader also recovers a job whose master may have missed messages, or
+//! must be replaced.
 
 use std::collections::BTreeSet;
 
@@ -67,7 +68,7 @@ impl Dispatcher {
             Err(why) => return self.on_start_error(id, why),
         };
         if job.documents.spec.as_ref().is_some_and(|known| known.is_foreign(&recovered.spec)) {
-            let reason = "somebody has changed its `spec` in ZooKeeper: it is put back";
+            let reason = "the job's `spec` was modified directly in ZooKeeper: restoring it";
             return self.on_start_error(id, StartError::Recoverable(reason.into()));
         }
         job.name.clone_from(&recovered.spec.name);
@@ -134,7 +135,7 @@ impl Dispatcher {
             let before: Vec<_> = details.slots.iter().cloned().map(Some).collect();
             let moves = notes::moves(&before, &notes::ids(&better)).unwrap_or_default();
             let moved = Note::new(Kind::AssignmentChanged).job(id).actor("leader");
-            let moved = moved.reason(format!("spread over its TaskManagers anew: {moves}"));
+            let moved = moved.reason(format!("rebalanced across TaskManagers: {moves}"));
             self.effects.push(Effect::Record(moved));
             details.move_to(&better);
         }
@@ -223,7 +224,7 @@ impl Dispatcher {
         let backoff = Backoff::again(job.backoff.as_ref(), reason);
         if job.backoff.as_ref().is_none_or(|before| before.reason != backoff.reason) {
             let waits = Note::new(Kind::JobWaiting).job(id).actor("leader").subject(&job.name);
-            let waits = waits.reason(format!("{}; it is tried again", backoff.reason));
+            let waits = waits.reason(format!("{}; retrying", backoff.reason));
             self.effects.push(Effect::Record(waits));
         }
         let until = self.now.ms + backoff.pause_ms();
@@ -255,7 +256,7 @@ fn found(id: JobId, job: &RecoveredJob) -> Note {
         Some(_) => {
             let latest = job.completed();
             let latest = latest.map_or_else(|| "no checkpoint".into(), |id| format!("checkpoint {id}"));
-            let reason = format!("it was there before this JobManager led; {latest} is complete");
+            let reason = format!("submitted before this JobManager became leader; {latest} is complete");
             Note::new(Kind::JobTakenOver).actor("leader").reason(reason)
         }
     };

@@ -1,7 +1,7 @@
-//! What a leader hears from its TaskManagers, and sees its masters do.
+//! Handles reports from TaskManagers and notifications from job masters.
 //!
-//! Invariant: an inventory that was not waited for is of tasks that have been told to stop, or older than what was sent since; a report reaches
-//! the job's master, or the job gets a new one.
+//! Invariant: an unexpected task inventory either describes tasks that were already told to stop, or predates
+//! later commands. Every report reaches the job's master, or else the job gets a new master.
 
 use streamkeeper_dataflow::executor::order::{Inventory, Report, WorkerId};
 
@@ -12,7 +12,7 @@ use crate::jobmanager::job::notes;
 use crate::jobmanager::job::phase::Phase;
 use crate::rpc::message::FromTaskManager;
 
-/// What waits for a master; with more, the job is recovered anew.
+/// Maximum number of reports that are buffered for a job master. Beyond it, the job is recovered again.
 const MAX_UNDELIVERED: usize = 65_536;
 
 impl Dispatcher {
@@ -70,7 +70,7 @@ impl Dispatcher {
             }
             // Its time was over, and its tasks are nobody's.
             Phase::Starting(_) | Phase::Running(_) => {
-                let why = format!("TaskManager {worker} has tasks of it, and said so too late");
+                let why = format!("TaskManager {worker} reported tasks of this job too late");
                 self.replace_master(id, None, &why);
             }
             Phase::Ending(_) => {}
@@ -93,7 +93,7 @@ impl Dispatcher {
         } else if let Some(undelivered) = job.phase.undelivered() {
             undelivered.push(report);
             if undelivered.len() >= MAX_UNDELIVERED {
-                self.take_over(id, None, "too much was reported before it had a master");
+                self.take_over(id, None, "too many reports arrived before the job had a master");
             }
         }
     }

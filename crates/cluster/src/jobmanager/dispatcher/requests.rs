@@ -1,6 +1,7 @@
-//! What users ask a leader for: checkpoints and savepoints, the log of a TaskManager, the rows of a query.
+//! Handles user requests to the leader: checkpoints, savepoints, TaskManager logs, and query results.
 //!
-//! Invariant: a query's job ends with its client: when nobody has asked for its rows for `client.heartbeat.timeout`, it is cancelled.
+//! Invariant: a query's job does not outlive its client. It is cancelled when no rows were fetched for
+//! `client.heartbeat.timeout`.
 
 use std::sync::mpsc::Sender;
 
@@ -61,7 +62,7 @@ impl Dispatcher {
         let Some(heard) = &mut job.client_ms else {
             let is_known = job.graph.settings.is_some();
             let refused = results::Reply::Refused(format!(
-                "job {id} is no query: its rows are in the tables that it writes to"
+                "job {id} is not a query: it writes its rows to sink tables"
             ));
             return drop(reply.send(if is_known { refused } else { results::Reply::NotYet }));
         };
@@ -85,7 +86,7 @@ impl Dispatcher {
         let forsaken = self.jobs.iter().filter(|(_, job)| job.forsaken_at().is_some_and(|at| at <= now));
         let forsaken: Vec<_> = forsaken.map(|(id, _)| *id).collect();
         for id in forsaken {
-            self.cancel(id, "its client has not fetched rows any more (client.heartbeat.timeout)");
+            self.cancel(id, "the client stopped fetching rows (client.heartbeat.timeout)");
         }
     }
 }

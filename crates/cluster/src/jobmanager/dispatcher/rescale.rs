@@ -1,11 +1,14 @@
-//! A job that runs at another parallelism from now on, or whose slots move to TaskManagers that have come.
+//! Rescales a running job, or rebalances its slots onto new TaskManagers.
 //!
-//! What parallelism is wanted stands in the job's `desired`, what is in force in its assignment. When they differ and there are slots, or
-//! when slots are to be spread anew, the leader has a checkpoint taken behind which the tasks stand still, and gives the job a new master,
-//! which plans it anew: the same job, attempts and checkpoints go on, and tasks keep the state that stays with them. Invariant: the new
-//! parallelism is written down with the slots, before any task starts at it; until then a new leader goes on at the old one, and begins
-//! anew to change it. Tasks that stand still are taken over, whatever becomes of the change. A job that waits for slots which another
-//! parallelism would not need goes there from its latest checkpoint: its tasks could take none.
+//! The requested parallelism is in the job's `desired` document, and the current one in its assignment. When
+//! they differ and enough slots are free, or when slots should be rebalanced, the leader triggers a
+//! checkpoint after which the tasks pause. It then starts a new job master, which replans the job. The job
+//! id, attempt numbers and checkpoints continue, and tasks keep the state that does not move.
+//!
+//! Invariant: the new parallelism is stored together with the slots, before any task starts with it. Until
+//! then, a new leader resumes at the old parallelism and restarts the rescale. Paused tasks are adopted
+//! whether or not the rescale succeeds. A job that is waiting for slots that the new parallelism does not
+//! need is rescaled from its latest checkpoint, because its tasks cannot take a new one.
 
 use streamkeeper_dataflow::element::CheckpointId;
 use streamkeeper_dataflow::job::trigger::Trigger;
@@ -48,15 +51,15 @@ impl Dispatcher {
             }
             let (name, current) = (&job.name, job.rescale.current);
             match wanted {
-                0 => tracing::info!("job {id} ({name}) is to be spread over its TaskManagers anew"),
-                _ => tracing::info!("job {id} ({name}) goes from parallelism {current} to {wanted}"),
+                0 => tracing::info!("rebalancing job {id} ({name}) across TaskManagers"),
+                _ => tracing::info!("rescaling job {id} ({name}) from parallelism {current} to {wanted}"),
             }
             job.rescale.step = RescaleStep::Checkpoint(wanted);
             let purpose = Purpose::Rescale(*id, job.master);
             self.effects.push(Effect::Tell(*id, MasterCommand::Trigger(Trigger::Rescale, purpose)));
         }
         for id in starved {
-            self.replace_master(id, None, "to go on with the slots that there are");
+            self.replace_master(id, None, "to continue with the available slots");
         }
     }
 
@@ -68,13 +71,13 @@ impl Dispatcher {
         match outcome {
             Ok(_) => {
                 job.rescale.step = if wanted == 0 { RescaleStep::Idle } else { RescaleStep::Planned(wanted) };
-                self.replace_master(id, None, "to go on at another parallelism, or in other slots");
+                self.replace_master(id, None, "to continue at another parallelism, or in other slots");
             }
             Err(reason) => {
                 job.rescale.failed(self.now.ms);
                 let stays = Note::new(Kind::JobRescaleFailed).job(id).actor("leader").subject(&job.name);
                 self.effects
-                    .push(Effect::Record(stays.reason(format!("it stays as it is for now: {reason}"))));
+                    .push(Effect::Record(stays.reason(format!("the job is unchanged for now: {reason}"))));
             }
         }
     }

@@ -1,7 +1,8 @@
-//! The TaskManagers of a leader: they register, break off, come back, and are lost.
+//! The leader's handling of TaskManager registration, disconnection, reconnection and loss.
 //!
-//! Invariant: what a TaskManager says that it has is adopted, or told to stop. One that comes back after its connection broke may have
-//! missed orders: its jobs get new masters, by the same way in which a new leader takes jobs over.
+//! Invariant: every task that a TaskManager reports is either adopted or told to stop. A TaskManager that
+//! reconnects may have missed commands, so its jobs get new job masters, by the same procedure as after a
+//! leader change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +18,13 @@ use crate::lock::lock;
 use crate::process::ProcessStatus;
 use crate::rpc::message::{Command, Registration};
 
-/// A process that takes so much of its machine's processors slows its jobs down.
+/// A process that uses this share of its host's CPU is considered busy enough to slow down its jobs.
 const BUSY_PERMILLE: u64 = 500;
 
-/// Less than one in so many parts of the memory is little.
+/// Memory is considered low when less than 1/N of it is free.
 const SCARCE_PART: u64 = 5;
 
-/// How often it is looked whether slots should move after all.
+/// How often the leader checks again whether slots should move.
 const LOOK_AGAIN_MS: u64 = 10_000;
 
 impl Dispatcher {
@@ -31,8 +32,11 @@ impl Dispatcher {
     pub(super) fn on_registered(&mut self, registration: Registration) {
         let Registration { worker, slots, jobs: has } = registration;
         let id = worker.id.clone();
-        let reason =
-            format!("{slots} slots, exchange on {}; {} jobs run there", worker.exchange_address, has.len());
+        let reason = format!(
+            "{slots} slots, data exchange on {}; running {} jobs",
+            worker.exchange_address,
+            has.len()
+        );
         let (returned, counted_on) = {
             let mut manager = lock(&self.slots);
             (manager.registered(worker, slots), manager.jobs_on(&id))
@@ -43,7 +47,7 @@ impl Dispatcher {
         if returned {
             // Orders may have been lost, also of jobs of which nothing runs there.
             for job in &counted_on {
-                let why = format!("TaskManager {id} has come back, and may have missed orders");
+                let why = format!("TaskManager {id} reconnected, and may have missed commands");
                 self.replace_master(*job, Some(&id), &why);
             }
         }
@@ -84,7 +88,7 @@ impl Dispatcher {
             slots.member(worker).map(|member| member.worker.exchange_address.clone())
         };
         if self.members.get(worker).is_none() {
-            self.on_dead(worker, "its connection is gone, and its znode");
+            self.on_dead(worker, "its connection and its znode are gone");
         } else if let Some(address) = address {
             self.effects.push(Effect::Probe(worker.clone(), address));
         }
@@ -116,7 +120,7 @@ impl Dispatcher {
     pub(super) fn lose_late_task_managers(&mut self) {
         let late = lock(&self.slots).lost(self.now.ms);
         for worker in late {
-            self.lose(&worker, "its connection broke, and it did not come back in time (heartbeat.timeout)");
+            self.lose(&worker, "its connection broke, and it did not reconnect in time (heartbeat.timeout)");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Steps of a dispatcher, one by one. What comes of many of them, under faults, the simulation shows.
+//! Unit tests of single dispatcher steps. The simulation covers long sequences with faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,12 @@
-//! Another version of a job: its spec is replaced while it runs.
+//! Upgrades a running job: replaces its spec with a new version.
 //!
-//! What is wanted stands in the job's `desired`, under an id of its own; what has become of it, in its `status`. The leader has a savepoint
-//! taken, to go back to, and a checkpoint; then it gives the job a new master, which runs the new spec (`job_master/version.rs`), as for another
-//! parallelism. Until the new version has completed a checkpoint it is on trial: when it fails, the old one goes on from where it was.
-//! Invariant: each upgrade is tried until it has an outcome, and has one; whoever leads has either the old spec or the new one.
+//! The request is in the job's `desired` document, with an id of its own; the outcome is in its `status`. The
+//! leader takes a savepoint to roll back to, and then a checkpoint. As for a rescale, it then starts a new
+//! job master, which runs the new spec (`job_master/version.rs`). The new version is on trial until it
+//! completes a checkpoint: if it fails before that, the old version resumes where it stopped.
+//!
+//! Invariant: each upgrade is retried until it has exactly one outcome, and every leader sees either the old
+//! spec or the new one.
 
 use std::path::PathBuf;
 
@@ -33,13 +36,13 @@ impl Dispatcher {
             let Some(wanted) = job.upgrade.due(&lock(&job.documents.status), self.now.ms) else { continue };
             let slots = wanted.parallelism as usize;
             if wanted.parallelism > job.rescale.current && !lock(&self.slots).has_room(*id, slots) {
-                refused.push((*id, format!("there are no {slots} slots for it")));
+                refused.push((*id, format!("the new version needs {slots} slots, which are not available")));
                 continue;
             }
             let (short, random) = (id.to_string(), JobId::random().to_string());
             let name = format!("savepoint-{}-{}", &short[..6], &random[..12]);
             let savepoint = wanted.savepoint_directory.join(name);
-            tracing::info!("job {id} ({}) goes to another version: {}", job.name, wanted.id);
+            tracing::info!("upgrading job {id} ({}): {}", job.name, wanted.id);
             let trigger;
             (trigger, job.upgrade.step) = match wanted.savepoint_directory.as_os_str().is_empty() {
                 true => (Trigger::Checkpoint, UpgradeStep::Checkpoint(None)),
@@ -67,10 +70,10 @@ impl Dispatcher {
             }
             (UpgradeStep::Checkpoint(savepoint), Ok(_)) => {
                 job.upgrade.step = UpgradeStep::Next(savepoint);
-                self.replace_master(id, None, "to go on with another version");
+                self.replace_master(id, None, "to continue with the new version");
             }
             (step @ (UpgradeStep::Savepoint(_) | UpgradeStep::Checkpoint(_)), Err(reason)) => {
-                tracing::warn!("the version of job {id} ({}) stays for now: {reason}", job.name);
+                tracing::warn!("the upgrade of job {id} ({}) is postponed: {reason}", job.name);
                 let savepoint = match step {
                     UpgradeStep::Checkpoint(savepoint) => savepoint,
                     _ => None,
@@ -87,9 +90,9 @@ impl Dispatcher {
     pub(super) fn end_trial(&mut self, id: JobId, latest: Option<CheckpointId>) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         if job.upgrade.completed(latest) {
-            tracing::info!("job {id} ({}) goes on with its new version", job.name);
+            tracing::info!("job {id} ({}) was upgraded to its new version", job.name);
             let upgraded = Note::new(Kind::JobUpgraded).job(id).actor("leader").subject(&job.name);
-            self.effects.push(Effect::Record(upgraded.reason("it has completed a checkpoint")));
+            self.effects.push(Effect::Record(upgraded.reason("the new version has completed a checkpoint")));
         }
     }
 
@@ -101,7 +104,7 @@ impl Dispatcher {
             return false;
         }
         let reason = job.graph.failures.entries.back();
-        let reason = reason.map_or("it has failed", |failure| failure.message.as_str()).to_owned();
+        let reason = reason.map_or("the new version failed", |failure| failure.message.as_str()).to_owned();
         self.roll_back(id, &reason);
         true
     }
@@ -113,25 +116,28 @@ impl Dispatcher {
         let UpgradeStep::Next(savepoint) = job.upgrade.step.clone() else { return false };
         job.upgrade.step = UpgradeStep::Idle;
         self.refuse_version(id, savepoint, reason);
-        self.replace_master(id, None, "to go on with the version that it has");
+        self.replace_master(id, None, "to continue with the current version");
         true
     }
 
     /// The new version of a job fails: the old one goes on.
     pub(super) fn roll_back(&mut self, id: JobId, reason: &str) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
-        tracing::error!("the new version of job {id} ({}) fails, the old one goes on: {reason}", job.name);
+        tracing::error!(
+            "the new version of job {id} ({}) failed; rolling back to the previous one: {reason}",
+            job.name
+        );
         let back = Note::new(Kind::JobRolledBack).job(id).actor("leader").subject(&job.name);
         self.effects.push(Effect::Record(back.reason(reason)));
         job.upgrade.roll_back(reason);
         job.status = JobStatus::Restarting;
-        self.replace_master(id, None, "to go back to the version before");
+        self.replace_master(id, None, "to roll back to the previous version");
     }
 
     fn refuse_version(&mut self, id: JobId, savepoint: Option<PathBuf>, reason: &str) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let Some(wanted) = &job.upgrade.wanted else { return };
-        tracing::error!("job {id} ({}) stays at its version: {reason}", job.name);
+        tracing::error!("job {id} ({}) was not upgraded: {reason}", job.name);
         let stays = Note::new(Kind::JobUpgradeFailed).job(id).actor("leader").subject(&job.name);
         self.effects.push(Effect::Record(stays.reason(reason)));
         let upgraded = Upgraded::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);

@@ -1,7 +1,7 @@
-//! What users want of a job: another parallelism or another version, in the details of its `desired` document; and what has become of an
-//! upgrade, in those of its `status`. Pure.
+//! Encodes rescale and upgrade requests in the details of a job's `desired` document, and the outcome of an
+//! upgrade in those of its `status`. Performs no I/O.
 //!
-//! Invariant: what others have written into these details stays.
+//! Invariant: other fields of these details are preserved.
 
 use std::path::PathBuf;
 
@@ -10,16 +10,16 @@ use serde_json::{Map, Value};
 use streamkeeper_coordination::jobs::{Desired, DesiredState, Job, JobSpec, JobStatus};
 use streamkeeper_dataflow::element::CheckpointId;
 
-/// The key of the parallelism that is wanted.
+/// The key of the requested parallelism.
 const PARALLELISM: &str = "parallelism";
 
-/// The key of the version that is wanted, in `desired`, and of what has become of it, in `status`.
+/// The key of the upgrade request in `desired`, and of its outcome in `status`.
 const UPGRADE: &str = "upgrade";
 
-/// The key that says that a job is cancelled with all its checkpoints, whatever it was set to retain.
+/// The key that requests deleting all checkpoints on cancellation, regardless of the job's retention setting.
 const DISCARD: &str = "discard";
 
-/// Another version that is wanted.
+/// A request to upgrade a job to a new spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Wanted {
     /// Tells it from others; asking again for the same one does no harm.
@@ -33,7 +33,7 @@ pub struct Wanted {
     pub savepoint_directory: PathBuf,
 }
 
-/// How an upgrade stands.
+/// The state of an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum UpgradeState {
@@ -47,7 +47,7 @@ pub enum UpgradeState {
     RolledBack,
 }
 
-/// What has become of an upgrade.
+/// The progress or outcome of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upgraded {
     /// Of [`Wanted::id`].
@@ -111,7 +111,7 @@ pub(crate) fn version(desired: &Desired) -> Option<Wanted> {
 pub(crate) fn check(desired: &Desired) -> Result<(), String> {
     match desired.details.get(PARALLELISM) {
         Some(said) if said.as_u64().is_none_or(|said| u32::try_from(said).is_err()) => {
-            return Err(format!("`{PARALLELISM}` is {said}, and no number"));
+            return Err(format!("`{PARALLELISM}` is {said}, which is not a number"));
         }
         _ => {}
     }

@@ -1,19 +1,19 @@
-//! The spec that a result keeps of a job that has not finished, so that it can be run again.
+//! Retains the spec of a job that did not finish in the job's result, so that the job can be rerun.
 //!
-//! Invariant: it is as it was written to ZooKeeper: passwords in it stay sealed.
+//! Invariant: the spec is retained as it was stored in ZooKeeper, so its passwords stay encrypted.
 
 use serde_json::Value;
 use streamkeeper_coordination::jobs::{JobKind, JobResult, JobSpec, JobState};
 
 use crate::tables::Marker;
 
-/// The property of a result's details.
+/// The key of the spec in a result's details.
 const KEY: &str = "spec";
 
-/// A spec that is kept has no more bytes: the result holds other things as well, and there are a thousand of them.
+/// Maximum size of a retained spec. A result holds other data too, and a thousand results are stored.
 const MAX_BYTES: usize = 64 << 10;
 
-/// Where a job begins, and what it may do with that.
+/// The configuration key of the checkpoint or savepoint from which a job starts.
 pub(crate) const PATH: &str = "execution.state-recovery.path";
 const CLAIM: &str = "execution.state-recovery.claim-mode";
 

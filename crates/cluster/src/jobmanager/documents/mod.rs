@@ -1,9 +1,11 @@
-//! A job's documents in ZooKeeper: what a master is started by, and what a leader writes. Pure.
+//! Decodes and builds a job's ZooKeeper documents: the input of a job master, and the leader's updates.
+//! Performs no I/O.
 //!
-//! - `desired`: what users want of a job, and what has become of an upgrade
-//! - `kept_spec`: what a result keeps, so that the job can be run again
+//! - `desired`: rescale and upgrade requests, and the outcome of an upgrade
+//! - `kept_spec`: the spec that a result retains for a rerun
 //!
-//! Invariant: a damaged document is never taken for an empty one: the job would begin from nothing.
+//! Invariant: a corrupt document is never treated as an empty one, because the job would then restart without
+//! its state.
 
 pub(crate) mod desired;
 pub(crate) mod kept_spec;
@@ -21,10 +23,10 @@ use streamkeeper_dataflow::graph::{JobGraph, VertexId};
 
 use crate::planner::CheckpointPlace;
 
-/// A job's `status` as it is in ZooKeeper. Its master writes it, and its leader looks at it.
+/// A job's `status` document as stored in ZooKeeper. The job master writes it, and the dispatcher reads it.
 pub(crate) type SharedStatus = Arc<Mutex<JobStatus>>;
 
-/// What a leader finds again in the details of an assignment.
+/// The details of an assignment, from which a new leader recovers the job's deployment.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(crate) struct AssignmentDetails {
     /// Who has slot 0, 1, ….
@@ -48,7 +50,7 @@ pub(crate) struct AssignmentDetails {
     pub(crate) before: Option<PreviousVersion>,
 }
 
-/// What goes on when a version on trial fails.
+/// The version to roll back to if the version on trial fails.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(crate) struct PreviousVersion {
     /// The spec that was in force.
@@ -74,7 +76,7 @@ impl AssignmentDetails {
             return Ok(None);
         }
         let details = serde_json::from_value(assignment.details.clone());
-        details.map(Some).map_err(|e| format!("its assignment is damaged: {e}"))
+        details.map(Some).map_err(|e| format!("the job's assignment is corrupt: {e}"))
     }
 
     /// Puts the slots elsewhere: whoever takes the job over then starts anew what does not run there.
@@ -99,10 +101,10 @@ pub(crate) fn problems(job: &Job) -> Vec<String> {
 }
 
 fn unreadable(part: JobPart, reason: &str) -> String {
-    format!("its `{part}` in ZooKeeper is not valid: {reason}")
+    format!("the job's `{part}` in ZooKeeper is not valid: {reason}")
 }
 
-/// A job as its documents tell of it: what its master is started by.
+/// A job as read from its documents: the input for starting its job master.
 #[derive(Debug)]
 pub(crate) struct RecoveredJob {
     pub(crate) documents: Job,
@@ -120,13 +122,16 @@ impl RecoveredJob {
                 return Err(unreadable(part, reason));
             }
         }
-        let spec = documents.spec.as_ref().ok_or("its `spec` in ZooKeeper is missing")?.value.clone();
+        let spec = documents.spec.as_ref().ok_or("the job's `spec` in ZooKeeper is missing")?.value.clone();
         let details =
             documents.assignment.as_ref().map(|assignment| AssignmentDetails::of(&assignment.value));
         let details = details.transpose()?.flatten();
         let ran = documents.status.as_ref().is_some_and(|status| status.value.started_ms != 0);
         if ran && (details.is_none() || documents.checkpoint.is_none()) {
-            return Err("its `assignment` or `checkpoint` in ZooKeeper is missing, though it has run".into());
+            return Err(
+                "the job's `assignment` or `checkpoint` in ZooKeeper is missing, although the job has run"
+                    .into(),
+            );
         }
         Ok(Self { documents, spec, details })
     }
@@ -286,13 +291,16 @@ mod tests {
         assert_eq!(wrong(serde_json::json!({ "parallelism": 3, "other": "x" })), "");
         assert_eq!(
             wrong(serde_json::json!({ "parallelism": "3" })),
-            "its `desired` in ZooKeeper is not valid: `parallelism` is \"3\", and no number"
+            "the job's `desired` in ZooKeeper is not valid: `parallelism` is \"3\", which is not a number"
         );
         let upgrade = wrong(serde_json::json!({ "upgrade": { "id": "a" } }));
         assert!(upgrade.ends_with("`upgrade`: missing field `spec`"), "{upgrade}");
         let problems_of = BTreeMap::from([(JobPart::Desired, "unknown variant `cancelled`".to_owned())]);
         let job = Job { problems: problems_of, ..Job::default() };
-        assert_eq!(problems(&job), ["its `desired` in ZooKeeper is not valid: unknown variant `cancelled`"]);
+        assert_eq!(
+            problems(&job),
+            ["the job's `desired` in ZooKeeper is not valid: unknown variant `cancelled`"]
+        );
     }
 
     fn place() -> CheckpointPlace {

@@ -1,20 +1,21 @@
-//! A job that cannot be started just now: it cannot be planned, or its documents or checkpoints cannot be read. Pure.
+//! Exponential backoff for a job that cannot be started right now, because planning failed or its documents
+//! or checkpoints are unreadable. Performs no I/O.
 //!
-//! Most of that passes: ZooKeeper or a disk is away, or a hand with a shell has spoilt a document, and will repair it. Invariant: a job
-//! that may have tasks is never ended for it. They run on, and the job is tried again, after longer and longer pauses, and at once when its
-//! documents change.
+//! Most such failures are transient: ZooKeeper or a disk is unavailable, or a manual edit broke a document
+//! and will be repaired. Invariant: a job that may have running tasks never fails for this reason. Its tasks
+//! keep running, and the start is retried with growing delays, and immediately when its documents change.
 
 use streamkeeper_dataflow::Error as RuntimeError;
 
 use crate::planner::PlanError;
 
-/// The first pause; each is twice as long as the one before.
+/// The first delay. Each later one is twice as long as the previous one.
 const FIRST_MS: u64 = 1_000;
 
-/// The longest.
+/// The longest delay.
 const MAX_MS: u64 = 30_000;
 
-/// Why a job has no master.
+/// Why a job master could not be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StartError {
     /// The job is not there any more.
@@ -59,7 +60,7 @@ impl From<PlanError> for StartError {
     }
 }
 
-/// Why a job waits, and how often in a row it was tried.
+/// Why a job is waiting, and the number of consecutive failed attempts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Backoff {
     pub(crate) reason: String,

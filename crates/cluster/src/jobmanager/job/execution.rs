@@ -1,13 +1,13 @@
-//! An execution: one attempt of a subtask, as its leader has seen it. Pure.
+//! The leader's record of an execution: one attempt of a subtask. Performs no I/O.
 
 use streamkeeper_dataflow::calls::LastingCall;
 use streamkeeper_dataflow::executor::order::WorkerId;
 use streamkeeper_dataflow::hot_key::HotKey;
 
-/// Rates are taken over at least this long, in milliseconds.
+/// Minimum window over which rates are computed.
 const WINDOW_MS: u64 = 5_000;
 
-/// A task that says nothing for this long has not changed since, in milliseconds.
+/// A task that has reported nothing for this long is assumed not to have changed since.
 const SILENCE_MS: u64 = 2_000;
 
 /// One attempt of a subtask.
@@ -67,7 +67,7 @@ impl Execution {
 
 type Sample = (u64, Vec<i64>);
 
-/// Metrics now and before.
+/// The latest metric values, and earlier ones from which rates are computed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Samples {
     /// Rates are taken since then.

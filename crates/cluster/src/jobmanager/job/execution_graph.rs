@@ -1,6 +1,7 @@
-//! What a leader has seen of a job's tasks, checkpoints and failures: only to be shown, and to say in the journal what has happened. Pure.
+//! The leader's record of a job's tasks, checkpoints and failures, used for display and for journal events.
+//! Performs no I/O.
 //!
-//! Invariant: nothing is decided by it, but where a query's rows are.
+//! Invariant: no decision depends on it, except where to fetch a query's rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::jobmanager::view::{CheckpointHistory, Failure, Failures, Handed, Noti
 use crate::rpc::TaskProgress;
 use crate::time::Now;
 
-/// A job's tasks, and what has become of them. It outlives masters.
+/// A job's tasks and their history. It outlives individual job masters.
 pub(crate) struct ExecutionGraph {
     /// When this leader came to have the job, in milliseconds since 1970.
     pub(crate) created_ms: i64,
@@ -141,7 +142,7 @@ impl ExecutionGraph {
                 Arc::make_mut(&mut self.checkpoints).completed(checkpoint, at);
             }
             MasterAction::AbortCheckpoint(checkpoint) => {
-                let reason = "It was given up: a task failed, or it took too long.";
+                let reason = "The checkpoint was aborted: a task failed, or it timed out.";
                 Arc::make_mut(&mut self.checkpoints).aborted(checkpoint, reason, at);
             }
             MasterAction::Restart(message) => {
@@ -179,7 +180,7 @@ impl ExecutionGraph {
         if any {
             Arc::make_mut(&mut self.failures).add(Failure {
                 at_ms: now.unix_ms,
-                message: format!("TaskManager {worker} is lost"),
+                message: format!("TaskManager {worker} was lost"),
                 task: None,
                 worker: worker.clone(),
             });

@@ -1,7 +1,8 @@
-//! A job's documents, as its leader knows them. Only an upgrade changes the spec: what a foreign hand writes in its place is put back. Pure.
+//! The leader's cached copy of a job's documents. Only an upgrade may change the spec: external modifications
+//! are reverted. Performs no I/O.
 //!
-//! Invariant: what is put back is what ZooKeeper held when no other version was on its way. It is done on the thread that starts masters,
-//! before any later one could write another version.
+//! Invariant: the restored spec is the one that ZooKeeper held while no upgrade was in progress. It is
+//! restored on the thread that starts job masters, before a later master could write a new version.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use streamkeeper_coordination::layout::JobPart;
 
 use crate::jobmanager::documents::{self, SharedStatus};
 
-/// What is known of a job's documents.
+/// The leader's cached copy of a job's documents.
 #[derive(Default)]
 pub(crate) struct KnownDocuments {
     /// As ZooKeeper showed them last.
@@ -22,7 +23,7 @@ pub(crate) struct KnownDocuments {
     pub(crate) spec: Option<SpecInForce>,
 }
 
-/// The spec that a master was started with.
+/// The spec with which a job master was started.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct SpecInForce {
     pub(crate) spec: Arc<JobSpec>,
@@ -55,7 +56,7 @@ impl KnownDocuments {
     }
 }
 
-/// Documents that are new to the leader.
+/// Whether the leader sees a job's documents for the first time, or they have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Seen {
     /// There were none before.

@@ -1,4 +1,4 @@
-//! What goes between a job's master and its leader.
+//! Messages between a job master and the dispatcher.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use streamkeeper_dataflow::task::TaskId;
 
 use crate::job_id::JobId;
 
-/// Numbers the masters of a leader's jobs. A job gets the next number whenever it is to have a new master; what is said by or for one with
-/// an earlier number comes too late, and is ignored.
+/// The generation number of a job master under one leader. A job gets a new number whenever it needs a new
+/// master. Messages from or to an earlier generation are stale, and are ignored.
 pub(crate) type MasterId = u64;
 
-/// What a job's master is told.
+/// A command to a job master.
 #[derive(Debug)]
 pub(crate) enum MasterCommand {
     /// Stop all tasks: the job ends.
@@ -43,7 +43,7 @@ impl MasterCommand {
     }
 }
 
-/// Who waits for a checkpoint or a savepoint.
+/// What a checkpoint or savepoint was triggered for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// A user, who has asked for it under this id.
@@ -54,7 +54,7 @@ pub(crate) enum Purpose {
     Upgrade(JobId, MasterId),
 }
 
-/// What a job's master has its TaskManagers do, to be seen from outside.
+/// A job master's command to its TaskManagers, reported to the dispatcher for display.
 #[derive(Debug)]
 pub(crate) enum MasterAction {
     /// Start these tasks, from a checkpoint, with these attempts.

@@ -1,15 +1,16 @@
-//! One job of a leader: pure.
+//! The leader's state of one job. Performs no I/O.
 //!
-//! A job is *recovered* from its documents in ZooKeeper, *reconciled* with what its TaskManagers have of it, and *started*: it gets a master,
-//! which adopts what runs already. What TaskManagers report meanwhile waits for the master. Each [`Phase`] holds what only it knows.
-//! `dispatcher` moves jobs from one to the next. Invariant: a job has one master at a time, and the next one starts after the last has
-//! written its last word.
+//! A job is *recovered* from its documents in ZooKeeper, *reconciled* with the tasks that TaskManagers
+//! report, and *started*: it gets a job master, which adopts the running tasks. Reports that arrive meanwhile
+//! are buffered for the master. Each [`Phase`] holds its own data, and `dispatcher` performs the transitions.
+//! Invariant: a job has one master at a time, and the next one starts only after the previous one's last
+//! write.
 //!
-//! - `phase`: the phases; `start`: what a master is started with; `messages`: what it is told, and says
-//! - `backoff`: when a job that cannot be started is tried again
-//! - `known_documents`: what the leader knows of its documents; `rescale`, `upgrade`: how it is to be changed
-//! - `waits`: what it waits for, as sentences
-//! - `execution_graph`, `execution`: its tasks, to be shown; `notes`: what of all this the journal tells
+//! - `phase`: the phases; `start`: a master's input; `messages`: commands to and from a master
+//! - `backoff`: retries of a job that cannot be started
+//! - `known_documents`: the cached documents; `rescale`, `upgrade`: pending changes
+//! - `waits`: human-readable reasons why the job is waiting
+//! - `execution_graph`, `execution`: its tasks, for display; `notes`: its journal events
 
 pub(crate) mod backoff;
 mod execution;
@@ -42,7 +43,7 @@ use super::documents::RecoveredJob;
 use crate::lock::lock;
 use crate::time::Now;
 
-/// A job, with what is known of it in every phase.
+/// A job, with the data that is common to all phases.
 pub(crate) struct ManagedJob {
     pub(crate) name: String,
     /// Its master, or the one that it is to get.

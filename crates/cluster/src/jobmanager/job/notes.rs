@@ -1,7 +1,7 @@
-//! What a leader's journal tells of a job: pure.
+//! Builds the journal events for a job. Performs no I/O.
 //!
-//! Invariant: what is routine is not written down: that checkpoints complete, that tasks end without an error, that an order was given
-//! which only repeats an earlier one.
+//! Invariant: routine events are not recorded: completed checkpoints, tasks that finish without an error, and
+//! commands that repeat an earlier one.
 
 use streamkeeper_dataflow::executor::order::{Report, Worker, WorkerId};
 use streamkeeper_dataflow::job::JobStatus;
@@ -13,7 +13,7 @@ use crate::job_id::JobId;
 use crate::jobmanager::view::Outcome;
 use crate::journal::{Kind, Note};
 
-/// Slots that are named one by one; of more, only the number is said.
+/// Maximum number of slots that an event lists. The rest are only counted.
 const MAX_SLOTS: usize = 32;
 
 /// Of what a TaskManager reports.
@@ -43,7 +43,7 @@ pub(crate) fn of_report(id: JobId, job: &ManagedJob, worker: &WorkerId, report: 
 pub(crate) fn of_action(id: JobId, job: &ManagedJob, action: &MasterAction) -> Option<Note> {
     match action {
         MasterAction::AbortCheckpoint(checkpoint) => {
-            checkpoint_failed(id, job, *checkpoint, "it was given up: a task failed, or it took too long")
+            checkpoint_failed(id, job, *checkpoint, "aborted: a task failed, or the checkpoint timed out")
         }
         MasterAction::CompleteCheckpoint(checkpoint) => {
             let known = job.graph.checkpoints.checkpoint(*checkpoint)?;

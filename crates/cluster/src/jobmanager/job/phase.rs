@@ -1,4 +1,4 @@
-//! The phases of a job, each with what only it knows.
+//! The phases of a job's lifecycle in the dispatcher, each with its own data.
 //!
 //! ```text
 //! Recovering ─→ Reconciling ─→ Starting ─→ Running ─→ Ending
@@ -6,8 +6,8 @@
 //!     └────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! From `Starting` and `Running` a job goes back to `Recovering` whenever it needs a new master. A job that is cancelled, or cannot ever be
-//! started, ends from any phase.
+//! From `Starting` and `Running`, a job returns to `Recovering` whenever it needs a new job master. A job
+//! that is cancelled, or can never be started, ends from any phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -20,14 +20,14 @@ use super::messages::MasterCommand;
 use crate::job_id::JobId;
 use crate::jobmanager::documents::RecoveredJob;
 
-/// How long a job waits for TaskManagers that may have tasks of it, and are not connected.
+/// How long a job waits for disconnected TaskManagers that may run its tasks.
 const UNCONNECTED_MS: u64 = 5_000;
 
-/// How long it waits for those that are connected: one that reads a large state back answers only after that, and a master that
-/// began without it would have it begin again.
+/// How long a job waits for connected TaskManagers. One that is restoring a large state responds only
+/// afterwards, and a job master that started without it would restart the restore.
 const CONNECTED_MS: u64 = 600_000;
 
-/// Where a job stands.
+/// The lifecycle phase of a job.
 pub(crate) enum Phase {
     /// Its documents are being read from ZooKeeper.
     Recovering(Reported),
@@ -43,7 +43,7 @@ pub(crate) enum Phase {
     Ending(Option<Unwritten>),
 }
 
-/// What TaskManagers have said of a job that has no master yet.
+/// What TaskManagers have reported for a job that has no job master yet.
 #[derive(Default)]
 pub(crate) struct Reported {
     pub(crate) inventories: BTreeMap<WorkerId, Inventory>,
@@ -51,21 +51,21 @@ pub(crate) struct Reported {
     pub(crate) undelivered: Vec<MasterCommand>,
 }
 
-/// A job that has been read.
+/// A job whose documents were read, and that is waiting for the TaskManagers' task inventories.
 pub(crate) struct Reconciling {
     pub(crate) recovered: RecoveredJob,
     pub(crate) since_ms: u64,
     pub(crate) reported: Reported,
 }
 
-/// A job whose master is on its way.
+/// A job whose job master is being started.
 #[derive(Default)]
 pub(crate) struct Starting {
     pub(crate) undelivered: Vec<MasterCommand>,
     pub(crate) master: MasterState,
 }
 
-/// What a master has said since it was begun.
+/// The status that a job master has reported since it started.
 #[derive(Default)]
 pub(crate) struct MasterState {
     /// All tasks run; so their assignment is written.
@@ -74,7 +74,7 @@ pub(crate) struct MasterState {
     pub(crate) lacks: Arc<Mutex<Option<String>>>,
 }
 
-/// How a job has ended.
+/// How a job ended.
 pub(crate) struct Termination {
     pub(crate) job: JobId,
     pub(crate) state: JobState,
@@ -83,14 +83,14 @@ pub(crate) struct Termination {
     pub(crate) settings: Option<JobSettings>,
 }
 
-/// An end that ZooKeeper has refused to take: until it is written, the job has not ended.
+/// A termination whose write ZooKeeper rejected. The job has not ended until it is stored.
 pub(crate) struct Unwritten {
     pub(crate) termination: Box<Termination>,
     /// When it is tried again.
     pub(crate) retry_ms: u64,
 }
 
-/// Whether a TaskManager has said what it has of a job.
+/// Whether a TaskManager has reported its tasks of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// It has, or is dead.

@@ -1,13 +1,13 @@
-//! A job's parallelism, and what it is to be; slots that are to move. Pure.
+//! A job's rescale state: its current and requested parallelism, and slots that should move. Performs no I/O.
 //!
-//! `dispatcher/rescale.rs` has it done.
+//! `dispatcher/rescale.rs` drives it.
 
 use streamkeeper_dataflow::executor::order::WorkerId;
 
-/// After a checkpoint that failed it is tried again so much later.
+/// Delay before a rescale is retried after its checkpoint failed.
 const RETRY_MS: u64 = 1_000;
 
-/// How a job is to be changed while its version stays.
+/// The state of a job's rescale or rebalance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Rescale {
     /// The parallelism in force; 0: the job was not started yet.
@@ -23,7 +23,7 @@ pub(crate) struct Rescale {
     pub(crate) step: RescaleStep,
 }
 
-/// How far that is.
+/// The current step of a rescale.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum RescaleStep {
     #[default]
@@ -62,8 +62,8 @@ impl Rescale {
     pub(crate) fn waits_for(&self) -> Option<String> {
         let (wanted, room) = self.room?;
         Some(format!(
-            "it waits to run at parallelism {wanted}, which needs {wanted} slots: there are {room} for it, so it runs on at {}; start more \
-             TaskManagers, or end other jobs",
+            "the rescale to parallelism {wanted} is waiting for {wanted} slots: {room} are \
+             available, so the job keeps running at {}; start more TaskManagers, or stop other jobs",
             self.current
         ))
     }

@@ -1,4 +1,4 @@
-//! What a master is started with, and what is known of its job then.
+//! The input and the result of starting a job master.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use crate::job_id::JobId;
 use crate::jobmanager::documents::{RecoveredJob, SharedStatus};
 use crate::jobmanager::view::VertexShape;
 
-/// A master that is to be started.
+/// A request to start a job master.
 pub(crate) struct StartOrder {
     pub(crate) job: JobId,
     pub(crate) master: MasterId,
@@ -29,7 +29,7 @@ pub(crate) struct StartOrder {
     pub(crate) lacks: Arc<Mutex<Option<String>>>,
 }
 
-/// What is known of a job whose master has started.
+/// What is known about a job once its job master has started.
 pub(crate) struct Started {
     pub(crate) name: String,
     pub(crate) spec: SpecInForce,

@@ -1,6 +1,6 @@
-//! The upgrades of a job: how far one is, and whether the new version stands its trial. Pure.
+//! A job's upgrade state: the current step, and whether the new version passes its trial. Performs no I/O.
 //!
-//! `dispatcher/upgrade.rs` has it done. Invariant: each upgrade is tried until it has an outcome, and has one.
+//! `dispatcher/upgrade.rs` drives it. Invariant: each upgrade is retried until it has exactly one outcome.
 
 use std::path::PathBuf;
 
@@ -10,14 +10,14 @@ use streamkeeper_dataflow::task::TaskId;
 
 use crate::jobmanager::documents::desired::{UpgradeState, Upgraded, Wanted, upgraded};
 
-/// How often a savepoint and a checkpoint are tried before it is given up, and the pause between two tries.
+/// How many times the savepoint and the checkpoint are attempted before the upgrade is abandoned.
 const TRIES: u32 = 5;
 const RETRY_MS: u64 = 1_000;
 
-/// Attempts of a version on trial that may fail: the next one is the old version's.
+/// How many attempts of a version on trial may fail before the job rolls back.
 const ATTEMPTS: u32 = 3;
 
-/// How far an upgrade is.
+/// The current step of an upgrade.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) enum UpgradeStep {
     #[default]
@@ -32,7 +32,7 @@ pub(crate) enum UpgradeStep {
     Back(String),
 }
 
-/// What a job's next master is to run in place of what is in force.
+/// The version that a job's next master runs instead of the current one.
 #[derive(Debug)]
 pub(crate) enum NextVersion {
     /// A version that is wanted, at this parallelism; a savepoint of the old one is here.
@@ -41,7 +41,7 @@ pub(crate) enum NextVersion {
     Previous(String),
 }
 
-/// The upgrades of a job.
+/// The state of a job's upgrade.
 #[derive(Default)]
 pub(crate) struct Upgrade {
     pub(crate) wanted: Option<Wanted>,

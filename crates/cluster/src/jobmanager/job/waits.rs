@@ -1,11 +1,11 @@
-//! What a job waits for, as whoever looks at it reads it.
+//! Human-readable descriptions of what a job is waiting for.
 
 use std::collections::BTreeMap;
 
 use super::ManagedJob;
 use crate::lock::lock;
 
-/// Tasks that take no longer to stop are not worth a word, in milliseconds.
+/// Tasks that stop within this time are not reported.
 const SOON_MS: u64 = 2_000;
 
 impl ManagedJob {
@@ -37,14 +37,17 @@ impl ManagedJob {
         let then = match limit {
             _ if tasks.is_empty() => return None,
             Some(Some(limit)) => {
-                format!("what has not after {} s is left behind (task.cancellation.timeout)", limit.as_secs())
+                format!(
+                    "tasks that have not stopped after {} s are abandoned (task.cancellation.timeout)",
+                    limit.as_secs()
+                )
             }
-            Some(None) => "it waits as long as they take (task.cancellation.timeout is 0)".into(),
-            None => "they hang in a call".into(),
+            Some(None) => "there is no time limit (task.cancellation.timeout is 0)".into(),
+            None => "they are stuck in a call".into(),
         };
         let seconds = since_ms / 1_000;
         Some(format!(
-            "it waits for tasks to stop, which were told to {seconds} s ago: {}; {then}",
+            "waiting for tasks that were cancelled {seconds} s ago to stop: {}; {then}",
             tasks.join("; ")
         ))
     }

@@ -1,6 +1,7 @@
-//! What a master takes over of a job that runs already: who has its slots, and which tasks.
+//! Decides which slots and running tasks a new job master adopts.
 //!
-//! Invariant: tasks of another plan, of before the parallelism or the version was changed, are none of the new plan's.
+//! Invariant: tasks of an earlier plan, from before a rescale or upgrade, are never adopted as tasks of the
+//! new plan.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use crate::journal::{Kind, Note};
 use crate::lock::lock;
 use crate::placement;
 
-/// Why a master plans a job differently from the one before.
+/// Why a job master's plan differs from its predecessor's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Replan {
     /// It does not, as far as is known.
@@ -27,7 +28,7 @@ pub(super) enum Replan {
     Version,
 }
 
-/// How a master begins with what there is.
+/// How a job master starts, given the tasks that are already running.
 pub(super) struct Adopted {
     pub(super) begin: Begin,
     /// TaskManagers whose tasks are of another plan, and stand still until the first placement.
@@ -72,7 +73,7 @@ pub(super) fn adopt(
     Adopted { begin: Begin::Adopt { retained, adoption }, standing, superfluous, replanned }
 }
 
-/// Who has tasks of another plan.
+/// The TaskManagers that have tasks of an earlier plan.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct OtherPlans {
     /// Their tasks stand still where this plan begins.
@@ -115,7 +116,7 @@ fn slots(context: &Context, job: JobId, known: &AssignmentDetails, graph: &JobGr
     let ids: Vec<_> = slots.iter().map(|slot| slot.as_ref().map(|worker| worker.id.clone())).collect();
     if let Some(moves) = notes::moves(&notes::ids(&before), &ids) {
         let moved = Note::new(Kind::AssignmentChanged).job(job).actor("leader");
-        context.record(moved.reason(format!("to where its state is: {moves}")));
+        context.record(moved.reason(format!("moved to where the state is: {moves}")));
     }
     slots
 }

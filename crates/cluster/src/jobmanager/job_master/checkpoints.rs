@@ -1,10 +1,11 @@
-//! Where a job's checkpoints are: where its documents say, unless they were moved.
+//! Locates a job's checkpoints: at the path in its documents, unless they were moved.
 //!
-//! A data directory can be moved, and copied; the documents in it name checkpoints by the path that they had. Invariant: a cluster whose own
-//! checkpoint directory holds what a job needs neither writes nor deletes anything elsewhere for it, where the original may be in use.
+//! A data directory can be moved or copied, and its documents then still contain the old checkpoint path.
+//! Invariant: if the cluster's own checkpoint directory holds what a job needs, the cluster neither writes
+//! nor deletes anything at the old path, where the original may still be in use.
 //!
-//! A job [claims](crate::lineage_owner) its lineage before it writes there. The lineage is the job's id, unless another cluster's job
-//! has that one.
+//! A job [claims](crate::lineage_owner) its lineage (its checkpoint subdirectory) before it writes there. The
+//! lineage is named after the job's id, unless another cluster's job owns that name.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::journal::{Kind, Note};
 use crate::lineage_owner::LineageOwner;
 use crate::planner::CheckpointPlace;
 
-/// What the TaskManagers have of a job that is started.
+/// Whether TaskManagers have running or exited tasks of a job that is being started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tasks {
     None,
@@ -35,7 +36,7 @@ pub(super) enum Tasks {
     Running,
 }
 
-/// The checkpoints of a job that is started.
+/// The checkpoint location and storage of a job that is being started.
 pub(super) struct Checkpoints {
     pub(super) place: CheckpointPlace,
     pub(super) storage: Arc<CheckpointStorage>,
@@ -202,7 +203,8 @@ pub(super) fn check(
         false => format!(", nor in {}", below(own).display()),
     };
     Err(format!(
-        "it goes on from checkpoint {checkpoint}, which is not in {}{also}; put it back there, or cancel the job and start it anew",
+        "the job must resume from checkpoint {checkpoint}, which is not in {}{also}; restore it \
+         there, or cancel the job and resubmit it",
         below(&place.directory).display()
     ))
 }

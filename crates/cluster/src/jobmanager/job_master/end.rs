@@ -1,9 +1,9 @@
-//! The end of a job: its result, and what becomes of its checkpoints.
+//! Finalizes a job: writes its result, and retains or deletes its checkpoints.
 //!
-//! Invariant: checkpoints are deleted only after a result that does not name them is known to be written, and those never from which lost rows
-//! can be had again. Savepoints are the user's, and
-//! stay; so does one that the job had claimed, unless a checkpoint of its own has replaced it. Nothing is deleted in a lineage that
-//! another job owns.
+//! Invariant: checkpoints are deleted only after a result that does not reference them is known to be stored.
+//! Checkpoints from which lost rows can be recovered are never deleted. Savepoints belong to the user and are
+//! kept; so is one that the job claimed, unless one of the job's own checkpoints has superseded it. Nothing
+//! is deleted in a lineage that another job owns.
 
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{CheckpointPointer, Job, JobResult, JobState};
@@ -26,7 +26,7 @@ use crate::lock::lock;
 use crate::planner::{CheckpointPlace, QUERY, is_query};
 use crate::time::now_ms;
 
-/// A result has no longer text for its error, in bytes.
+/// Maximum length of the error text in a job's result.
 const MAX_ERROR_BYTES: usize = 32 << 10;
 
 /// How a master has ended; `None`: it was replaced, and its job goes on.
@@ -42,7 +42,9 @@ pub(crate) fn outcome(
         (Some(reason), _) => (JobState::Failed, Some(reason)),
         (None, Ok(JobStatus::Finished)) => (JobState::Finished, None),
         (None, Ok(JobStatus::Canceled)) => (JobState::Canceled, None),
-        (None, Ok(other)) => (JobState::Failed, Some(format!("its master has left it {other:?}"))),
+        (None, Ok(other)) => {
+            (JobState::Failed, Some(format!("the job master exited with the job in state {other:?}")))
+        }
         (None, Err(error @ RuntimeError::CheckpointRead { .. })) => {
             return Err(StartError::Recoverable(error.to_string()));
         }
@@ -74,7 +76,7 @@ fn write_result(
     let id = job.to_string();
     let known = match context.store.read(&id) {
         Err(StoreError::Refused(error @ Coordination::NoJob { .. })) => {
-            tracing::error!("the result of job {id} is not kept: {error}");
+            tracing::error!("cannot store the result of job {id}: {error}");
             return Ok(None);
         }
         known => known?,
@@ -122,7 +124,7 @@ fn write_result(
             Ok(Some((left, retained)))
         }
         Err(StoreError::Refused(error @ (Coordination::NoJob { .. } | Coordination::JobEnded { .. }))) => {
-            tracing::error!("the result of job {id} is not kept: {error}");
+            tracing::error!("cannot store the result of job {id}: {error}");
             Ok(None)
         }
         Err(failure) => Err(failure),
@@ -144,7 +146,7 @@ fn retains(retention: Retention, state: JobState) -> bool {
     }
 }
 
-/// What there is of a job's checkpoints.
+/// The checkpoints that an ended job leaves.
 struct Left {
     pointer: CheckpointPointer,
     /// The one that it began with, when it has completed none.

@@ -1,9 +1,11 @@
-//! What a leader does for a job on a thread that may block (`io_executor`), and what the job's master works with. A simulation does the same
-//! on its one thread.
+//! The leader's blocking work for a job, which runs on `io_executor` threads, and the services that a job
+//! master uses. The simulation runs the same code on its single thread.
 //!
-//! - `recover`: a job's documents, and other reads and writes in ZooKeeper; `end`: its result, and what becomes of its checkpoints
-//! - `start`: starting a job's master; `checkpoints`: where its checkpoints are; `version`: which spec it runs; `adoption`: what runs already
-//! - `workers`: how the master reaches TaskManagers, and has its slots and the checkpoint pointer written
+//! - `recover`: reads a job's documents, and other ZooKeeper access; `end`: writes the result and cleans up
+//!   checkpoints
+//! - `start`: starts a job master; `checkpoints`: locates its checkpoints; `version`: selects its spec;
+//!   `adoption`: adopts running tasks
+//! - `workers`: the master's access to TaskManagers, slots and the checkpoint pointer
 
 mod adoption;
 mod checkpoints;
@@ -28,7 +30,7 @@ use crate::journal::{Journal, Note};
 use crate::lineage_owner::LineageOwner;
 use crate::planner::Planner;
 
-/// What all jobs of a leader share.
+/// The services that all jobs of a leader share.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) store: Arc<dyn LeaderStore>,

@@ -1,4 +1,4 @@
-//! What a leader reads and writes of a job in ZooKeeper beside its master.
+//! The leader's ZooKeeper reads and writes for a job that do not go through its job master.
 
 use streamkeeper_coordination::Error as Coordination;
 use streamkeeper_coordination::jobs::{JobSpec, JobUpdate};
@@ -34,11 +34,12 @@ pub(crate) fn restore_spec(context: &Context, job: JobId, spec: &JobSpec) {
     match context.store.put_back_spec(&job.to_string(), spec) {
         Ok(true) => {
             let refused = Note::new(Kind::JobDocumentRefused).job(job).actor("leader").subject("spec");
-            let why = "somebody has changed it in ZooKeeper, and it was put back: `streamkeeper upgrade` changes a job";
+            let why = "it was modified directly in ZooKeeper, and has been restored: use `streamkeeper \
+             upgrade` to change a job";
             context.record(refused.reason(why));
         }
         Ok(false) | Err(StoreError::Deposed) => {}
-        Err(StoreError::Refused(error)) => tracing::warn!("the spec of job {job} is not put back: {error}"),
+        Err(StoreError::Refused(error)) => tracing::warn!("cannot restore the spec of job {job}: {error}"),
     }
 }
 
@@ -52,7 +53,7 @@ pub(crate) fn write_upgraded(context: &Context, job: JobId, status: &SharedStatu
     match context.store.update(JobUpdate::new(job.to_string()).status(new)) {
         Ok(()) | Err(StoreError::Deposed) => {}
         Err(StoreError::Refused(error)) => {
-            tracing::error!("what has become of the upgrade of job {job} is not kept: {error}");
+            tracing::error!("cannot store the outcome of the upgrade of job {job}: {error}");
         }
     }
 }

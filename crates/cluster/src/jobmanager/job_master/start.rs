@@ -1,7 +1,7 @@
-//! Starts the master of a job.
+//! Starts a job master.
 //!
-//! It is decided, one after the other, where its checkpoints are (`checkpoints`), what is to run (`version`), and what of that runs already
-//! (`adoption`). Nothing has started when one of them fails.
+//! It first locates the job's checkpoints (`checkpoints`), then selects the spec to run (`version`), then
+//! adopts running tasks (`adoption`). If any of these steps fails, nothing has been started.
 
 use std::sync::Arc;
 

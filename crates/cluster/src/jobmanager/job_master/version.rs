@@ -1,7 +1,7 @@
-//! What of a job a master is to run: the version that is in force, the next one, or the one before, and at which parallelism.
+//! Selects the version (current, next or previous) and the parallelism that a job master runs.
 //!
-//! Invariant: another version is taken only when it can be planned and the state of the latest checkpoint fits it; otherwise the one in
-//! force goes on, and the job's status says why.
+//! Invariant: another version is used only if it can be planned and is compatible with the state of the
+//! latest checkpoint. Otherwise the current version continues, and the job's status gives the reason.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::journal::{Kind, Note};
 use crate::lock::lock;
 use crate::planner::{CheckpointPlace, Planned};
 
-/// What a master runs.
+/// The spec and parallelism that a job master runs.
 pub(super) struct Version {
     /// As all processes plan it.
     pub(super) spec: JobSpec,
@@ -34,7 +34,7 @@ pub(super) struct Version {
     pub(super) unwritten: Option<(JobSpec, Upgraded)>,
 }
 
-/// Another version than the one that is in force.
+/// A switch from the current version to another one.
 struct Switch {
     spec: JobSpec,
     parallelism: u32,
@@ -100,7 +100,7 @@ fn switch(
             let spec = JobSpec { submitted_ms: recovered.spec.submitted_ms, ..wanted.spec };
             let fits = fits(context, recovered, &spec, parallelism);
             if let Err(reason) = fits.and_then(|()| commit(context, recovered)) {
-                tracing::error!("job {job} ({}) stays at its version: {reason}", spec.name);
+                tracing::error!("job {job} ({}) was not upgraded: {reason}", spec.name);
                 let stays = Note::new(Kind::JobUpgradeFailed).job(job).actor("leader").subject(&spec.name);
                 context.record(stays.reason(&reason));
                 let refused = Upgraded::failed(&wanted.id, UpgradeState::Refused, savepoint, reason);
@@ -119,7 +119,7 @@ fn switch(
         }
         NextVersion::Previous(reason) => {
             let Some(previous) = recovered.previous_version() else {
-                tracing::warn!("job {job} goes on with its new version, which has completed a checkpoint");
+                tracing::warn!("job {job} keeps its new version, which has already completed a checkpoint");
                 return None;
             };
             let known = upgraded(&lock(status));

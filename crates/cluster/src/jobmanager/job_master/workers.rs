@@ -1,6 +1,6 @@
-//! The TaskManagers, as a job's master sees them.
+//! A job master's interface to the TaskManagers.
 //!
-//! Invariant: an assignment is in ZooKeeper before any task is started by it.
+//! Invariant: a slot assignment is stored in ZooKeeper before any of its tasks is deployed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,7 @@ use crate::planner::CheckpointPlace;
 use crate::rpc::message::{Command, OpenJob};
 use crate::time::now_ms;
 
-/// The TaskManagers of one job's master.
+/// The TaskManagers of one job master.
 pub(super) struct JobWorkers {
     pub(super) job: JobId,
     pub(super) context: Context,
@@ -130,7 +130,7 @@ impl Workers for JobWorkers {
         let update = JobUpdate::new(self.job.to_string());
         let Some(slots) = placed else {
             let free = lock(&self.context.slots).room(self.job);
-            let reason = format!("{WAITS_FOR_SLOTS}: it needs {needed}, and there are {free} for it");
+            let reason = format!("{WAITS_FOR_SLOTS}: {needed} needed, {free} available");
             if lock(&self.lacks).replace(reason.clone()).is_none() {
                 self.context.record(Note::new(Kind::JobWaiting).job(self.job).actor("leader").reason(reason));
             }
@@ -166,7 +166,7 @@ impl Workers for JobWorkers {
         if let Some(moves) = notes::moves(&ids, &notes::ids(&slots)) {
             let why = match before.started_ms {
                 0 => "first placement: ",
-                _ if !self.standing.is_empty() => "in place, behind a checkpoint: ",
+                _ if !self.standing.is_empty() => "in place, after a checkpoint: ",
                 _ => "restart: ",
             };
             let moved = Note::new(Kind::AssignmentChanged).job(self.job).actor("leader");
@@ -203,7 +203,10 @@ impl Workers for JobWorkers {
     fn send(&mut self, worker: &WorkerId, order: Order) {
         self.fence.pass(|| {
             if matches!(order, Order::Deploy(_)) {
-                debug_assert!(self.unwritten.is_none(), "tasks start of a version that is not written down");
+                debug_assert!(
+                    self.unwritten.is_none(),
+                    "deploying tasks of a version that is not stored in ZooKeeper"
+                );
                 self.context.connections.send(worker, Command::Open(Box::new(self.open.clone())));
             }
             if let Some(action) = self.action(worker, &order) {
@@ -215,7 +218,7 @@ impl Workers for JobWorkers {
     }
 }
 
-/// A job's checkpoint pointer in ZooKeeper: one transaction for each checkpoint.
+/// A job's checkpoint pointer in ZooKeeper, updated in one transaction per checkpoint.
 pub(super) struct PointerInZooKeeper {
     pub(super) job: JobId,
     pub(super) store: Arc<dyn LeaderStore>,
@@ -244,7 +247,7 @@ impl CheckpointStore for PointerInZooKeeper {
             Ok(()) => Ok(()),
             Err(StoreError::Deposed) => {
                 self.fence.wait();
-                Err("another JobManager leads".into())
+                Err("another JobManager is the leader".into())
             }
             Err(StoreError::Refused(error)) => Err(error.to_string()),
         }

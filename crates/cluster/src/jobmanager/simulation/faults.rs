@@ -1,4 +1,4 @@
-//! What goes wrong in a simulation.
+//! Fault injection for the simulation.
 
 use super::world::World;
 use crate::jobmanager::dispatcher;

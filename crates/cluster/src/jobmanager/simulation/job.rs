@@ -1,6 +1,7 @@
-//! The job of a simulation: numbers, a range of them in each split, into a sink that commits.
+//! The simulated job: a source with a range of numbers per split, and a transactional sink.
 //!
-//! Invariants that the [`Ledger`] checks: what is committed is in a checkpoint that was completed, and no number is committed twice.
+//! The [`Ledger`] checks two invariants: everything committed is in a completed checkpoint, and no number is
+//! committed twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -22,7 +23,7 @@ use crate::planner::{PlanError, Planned, Planner};
 const SPLITS: u64 = 24;
 const PER_SPLIT: u64 = 8;
 
-/// How many numbers there are.
+/// The total count of numbers that the source emits.
 pub(super) const ALL: u64 = SPLITS * PER_SPLIT;
 
 /// Uids of the vertices, which are 0 and 1.
@@ -31,7 +32,7 @@ pub(super) const SINK: &str = "sink";
 
 type Numbers = Records<u64>;
 
-/// A part of a split that is still to be read.
+/// The unread part of a split.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Range {
     pub(super) next: u64,
@@ -49,7 +50,7 @@ impl Range {
     }
 }
 
-/// What a sink's subtask has written between two barriers.
+/// The numbers that a sink subtask wrote between two barriers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Transaction {
     pub(super) id: String,
@@ -58,7 +59,7 @@ pub(super) struct Transaction {
     pub(super) numbers: Vec<u64>,
 }
 
-/// What is committed, and may be.
+/// The transactions that are committed, and those that may be.
 #[derive(Default)]
 pub(super) struct Ledger {
     /// Transactions in completed checkpoints.
@@ -80,7 +81,7 @@ impl Ledger {
     }
 }
 
-/// The job, and the ledger that all its processes share.
+/// The job, and the ledger that all simulated processes share.
 #[derive(Clone)]
 pub(super) struct TheJob {
     pub(super) ledger: Arc<Mutex<Ledger>>,

@@ -1,4 +1,5 @@
-//! A JobManager of a simulation. Instead of threads it has masters that take single steps, and work that waits to be done.
+//! A simulated JobManager. Instead of threads, it has job masters that are stepped, and a queue of pending
+//! work.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -28,7 +29,7 @@ use crate::lock::lock;
 use crate::planner::CheckpointPlace;
 use crate::rpc::Heartbeat;
 
-/// What a JobManager has in place of threads.
+/// The clock, storage and queues that replace a JobManager's threads.
 pub(super) struct Here {
     now: Arc<AtomicI64>,
     skew: i64,
@@ -76,7 +77,7 @@ impl Services for Simulated {
     }
 }
 
-/// A JobManager of a simulation: the real thread, without sockets and a session.
+/// A simulated JobManager: the real main thread, without sockets or a ZooKeeper session.
 pub(super) struct JobManager {
     pub(super) id: String,
     pub(super) thread: MainThread,

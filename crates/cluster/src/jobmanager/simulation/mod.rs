@@ -1,17 +1,19 @@
-//! The whole control plane in one world on one thread: JobManagers, TaskManagers and what is between them, under faults that a seed
-//! decides.
+//! A deterministic, single-threaded simulation of the control plane: JobManagers, TaskManagers and the
+//! network, with faults chosen by a seed.
 //!
-//! Real are the leader's thread ([`MainThread`](super::main_thread::MainThread)) with all below it (dispatcher, slots, placement, documents), the
-//! masters of jobs with their checkpoint coordinators, what is written to the checkpoints' storage, and whom a TaskManager obeys
-//! ([`Link`](crate::taskmanager::link::Link)). Modelled are ZooKeeper and the election (which `coordination` has a simulation of its
-//! own for), connections, clocks, and a TaskManager's tasks.
+//! These parts are real: the leader's thread ([`MainThread`](super::main_thread::MainThread)) with everything
+//! below it (dispatcher, slots, placement, documents), the job masters with their checkpoint coordinators,
+//! the writes to checkpoint storage, and the TaskManager's leader tracking
+//! ([`Link`](crate::taskmanager::link::Link)). These are modelled: ZooKeeper and the election (which
+//! `coordination` simulates separately), connections, clocks, and tasks.
 //!
-//! What must hold at each step is in `zookeeper` and `job`: only the last epoch's leader writes, the checkpoint pointer only grows, a
-//! completed checkpoint has all subtasks of one attempt, nothing is committed but what a completed checkpoint holds, and nothing twice.
-//! When the faults stop, all is committed.
+//! `zookeeper` and `job` check the invariants at each step: only the leader of the latest epoch writes, the
+//! checkpoint pointer only advances, a completed checkpoint has all subtasks of one attempt, only data in a
+//! completed checkpoint is committed, and nothing is committed twice. Once the faults stop, everything is
+//! committed.
 //!
-//! A failing seed is printed; `STREAMKEEPER_SEED=… cargo test -p streamkeeper-cluster --lib simulation` runs it alone, with what
-//! happens. `STREAMKEEPER_SEEDS` says how many there are.
+//! A failing seed is printed; `STREAMKEEPER_SEED=… cargo test -p streamkeeper-cluster --lib simulation` runs
+//! it alone, with a trace. `STREAMKEEPER_SEEDS` sets the number of seeds.
 
 mod faults;
 mod job;
@@ -25,7 +27,7 @@ mod zookeeper;
 
 use self::world::World;
 
-/// Enough for each mutation of `tests/mutations.py` that is caught here.
+/// Enough seeds to catch each mutation of `tests/mutations.py` that this simulation covers.
 const SEEDS: u64 = 400;
 
 const STEPS: usize = 4000;

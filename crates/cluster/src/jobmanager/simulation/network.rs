@@ -1,4 +1,4 @@
-//! What is between JobManagers and TaskManagers: connections that break, and pairs that are cut off from each other.
+//! The simulated network between JobManagers and TaskManagers, with broken connections and partitions.
 
 use std::collections::VecDeque;
 

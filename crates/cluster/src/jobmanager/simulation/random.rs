@@ -1,4 +1,4 @@
-//! Chance, by a seed.
+//! A seeded random number generator for the simulation.
 
 /// SplitMix64.
 pub(super) struct Random(pub(super) u64);

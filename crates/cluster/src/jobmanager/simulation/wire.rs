@@ -1,4 +1,4 @@
-//! A connection of a simulation.
+//! A simulated RPC connection.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
@@ -6,7 +6,7 @@ use std::sync::mpsc::Receiver;
 use crate::rpc::connection::Connection;
 use crate::rpc::message::FromTaskManager;
 
-/// A connection, with what is on its way.
+/// A connection, with its messages in flight.
 pub(super) struct Wire {
     pub(super) jm: String,
     pub(super) tm: String,

@@ -1,5 +1,5 @@
-//! A TaskManager of a simulation: the real [`Link`], and models of its shell, executor and tasks. The tasks of a slot are one: a reader,
-//! and the sink behind it.
+//! A simulated TaskManager: the real [`Link`], with models of its main thread, executor and tasks. A slot's
+//! tasks are modelled as one unit: a reader and its downstream sink.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use super::job::{Range, SINK, SOURCE, TheJob, Transaction};
 use crate::rpc::message::{Command, FromLeader, FromTaskManager, OpenJob, Registration};
 use crate::taskmanager::link::{Effect, Event, Link};
 
-/// What a slot hands in: the name of each state, and the state.
+/// A slot's snapshot: each state with its name.
 type Snapshot = Vec<(String, ModelState)>;
 
-/// How many slots it has.
+/// Number of slots per TaskManager.
 pub(super) const SLOTS: usize = 2;
 
-/// What a slot's tasks are told, in order.
+/// A command to a slot's tasks. Commands are delivered in order.
 enum Mail {
     /// Of a rescale's barrier if that is true.
     Trigger(u64, bool),
@@ -70,7 +70,7 @@ impl Slot {
     }
 }
 
-/// The job here.
+/// The job's executor on this TaskManager.
 struct Executor {
     open: OpenJob,
     /// The attempt of the connection on which the inventory has been sent.
@@ -83,7 +83,7 @@ struct Executor {
     completed: u64,
 }
 
-/// A TaskManager.
+/// A simulated TaskManager.
 pub(super) struct TaskManager {
     pub(super) me: Worker,
     pub(super) link: Link,

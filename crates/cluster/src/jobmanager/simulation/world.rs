@@ -1,4 +1,4 @@
-//! What happens next, and to whom.
+//! The simulation's scheduler: chooses the next step, and the process that takes it.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -20,7 +20,7 @@ use crate::time::simulated::NOW;
 const JOB_MANAGERS: usize = 3;
 const TASK_MANAGERS: usize = 3;
 
-/// Steps until everything must be committed that can be.
+/// Number of steps within which everything that can be committed must be.
 const PATIENCE: usize = 120_000;
 
 pub(super) struct World {

@@ -1,8 +1,8 @@
-//! What ZooKeeper holds in a simulation, and a leader's way to write there.
+//! A model of the data in ZooKeeper, and the leader's store on top of it.
 //!
-//! Invariants that are checked at each write: its epoch is the last one (as the check that each real one begins with makes it), the
-//! checkpoint pointer only grows, the tasks of a completed checkpoint are all subtasks of one attempt, that of the assignment, and
-//! attempts never go back.
+//! Each write checks these invariants: its epoch is the latest (which the real store's version check
+//! guarantees), the checkpoint pointer only advances, a completed checkpoint contains all subtasks of the
+//! assigned attempt, and attempt numbers never decrease.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ use crate::jobmanager::documents::AssignmentDetails;
 use crate::jobmanager::leader_store::{LeaderStore, StoreError};
 use crate::lock::lock;
 
-/// Where a write of a leader that was deposed waits until its process hears of it, which ends the work.
+/// Marks a deposed leader's write, which blocks until the process learns of the deposal and aborts the work.
 pub(super) struct Blocked;
 
 pub(super) struct ZooKeeper {
@@ -68,7 +68,7 @@ fn put<T>(place: &mut Option<Versioned<T>>, value: T) {
     *place = Some(Versioned { value, version });
 }
 
-/// What the leader of an epoch writes with.
+/// The store of the leader of one epoch.
 pub(super) struct SimulatedStore {
     pub(super) zookeeper: Arc<Mutex<ZooKeeper>>,
     pub(super) storage: Arc<CheckpointStorage>,

@@ -1,10 +1,10 @@
-//! What a task has been doing for a while, in words: pure.
+//! Describes in words the long-running call that a task is in. Performs no I/O.
 
 use streamkeeper_dataflow::calls::{LastingCall, Purpose};
 
 use super::VertexShape;
 
-/// One call that lasts.
+/// A task's long-running call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallView {
     /// What is done: "writing to table x".
@@ -27,9 +27,9 @@ impl CallView {
         let what = match call.purpose {
             Purpose::Read if is_source => format!("reading from {table}"),
             Purpose::Commit if is_sink => format!("committing to {table}"),
-            Purpose::Answer if is_sink => format!("waiting until {table} takes more"),
+            Purpose::Answer if is_sink => format!("waiting for {table} to accept more rows"),
             _ if is_sink => format!("writing to {table}"),
-            Purpose::Answer => format!("waiting for an answer in {name}"),
+            Purpose::Answer => format!("waiting for a response in {name}"),
             Purpose::Checkpoint => format!("preparing a checkpoint in {name}"),
             Purpose::Commit => format!("committing in {name}"),
             Purpose::Read | Purpose::Rows | Purpose::Time => format!("computing {name}"),

@@ -1,4 +1,5 @@
-//! How a job takes checkpoints, for those who look at it: its result keeps this, since all its other documents go with its end.
+//! A job's checkpoint settings, for display. They are copied into the job's result, because its other
+//! documents are deleted when it ends.
 
 use std::time::Duration;
 
@@ -7,10 +8,10 @@ use serde_json::{Value, json};
 use streamkeeper_coordination::jobs::JobResult;
 use streamkeeper_dataflow::config::{JobSettings, Retention};
 
-/// The property of a result's details.
+/// The key of the settings in a result's details.
 const KEY: &str = "checkpointing";
 
-/// How a job takes checkpoints. Times are milliseconds.
+/// A job's checkpoint settings. Times are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpointing {
     /// `execution.checkpointing.interval`; `None`: never.

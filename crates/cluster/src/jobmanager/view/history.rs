@@ -1,7 +1,8 @@
-//! What has become of a job's checkpoints, and what has failed: pure, and bounded.
+//! A job's bounded checkpoint and failure history. Performs no I/O.
 //!
-//! All of it is since this JobManager leads. Invariant: of checkpoints, the latest [`MAX_CHECKPOINTS`] are kept, as many as Flink
-//! keeps, of failures the latest [`MAX_FAILURES`]; the counts are of all.
+//! The history starts when this JobManager becomes leader. Invariant: the latest [`MAX_CHECKPOINTS`]
+//! checkpoints (as in Flink) and the latest [`MAX_FAILURES`] failures are retained; the counters cover all of
+//! them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,10 +11,10 @@ use streamkeeper_dataflow::element::{BarrierKind, CheckpointId};
 use streamkeeper_dataflow::graph::VertexId;
 use streamkeeper_dataflow::task::Passage;
 
-/// Checkpoints that are kept: Flink's `web.checkpoints.history`.
+/// Number of checkpoints in the history: Flink's `web.checkpoints.history`.
 pub const MAX_CHECKPOINTS: usize = 10;
 
-/// Failures that are kept: Flink's `web.exception-history-size`.
+/// Number of failures in the history: Flink's `web.exception-history-size`.
 pub const MAX_FAILURES: usize = 16;
 
 /// A job's latest checkpoints. Times are milliseconds since 1970.
@@ -31,7 +32,7 @@ pub struct CheckpointHistory {
     pub checkpoints: VecDeque<CheckpointView>,
 }
 
-/// A checkpoint that tasks began from.
+/// A checkpoint from which tasks were restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
     /// Its id.
@@ -42,7 +43,7 @@ pub struct Restored {
     attempts: BTreeMap<usize, u32>,
 }
 
-/// A checkpoint.
+/// One checkpoint in the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointView {
     /// Its id.
@@ -63,7 +64,7 @@ pub struct CheckpointView {
     pub operators: BTreeMap<(VertexId, usize), u64>,
 }
 
-/// What has become of a checkpoint.
+/// The status of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// Nothing yet.
@@ -74,7 +75,7 @@ pub enum Outcome {
     Failed(i64, String),
 }
 
-/// How the barrier has passed a task.
+/// When and how a checkpoint barrier passed a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Passed {
     /// When that was told.
@@ -83,7 +84,7 @@ pub struct Passed {
     pub passage: Passage,
 }
 
-/// What a task has handed in.
+/// A task's acknowledgement of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Acknowledged {
     /// When.
@@ -101,7 +102,7 @@ pub struct Handed {
     pub written: u64,
 }
 
-/// Where the time of a task's part in a checkpoint went.
+/// The duration of each phase of a task's checkpoint.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Times {
     /// Until the barrier came on the first channel: rows were before it.
@@ -267,7 +268,7 @@ impl CheckpointHistory {
     }
 }
 
-/// Something that has failed.
+/// One failure of a job or of one of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     /// When, in milliseconds since 1970.

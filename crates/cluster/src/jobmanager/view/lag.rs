@@ -1,11 +1,11 @@
-//! How far a job has come in event time, and how far that is behind the clock: pure.
+//! Computes a job's event time and its lag behind the wall clock. Performs no I/O.
 //!
-//! Invariant: lag means the same wherever it is shown or judged. What an operator holds back on purpose, such as a join of rows that may be ten
-//! minutes apart, is no lag.
+//! Invariant: lag has the same definition wherever it is displayed or evaluated. A watermark delay that an
+//! operator adds deliberately, such as a ten-minute interval join, does not count as lag.
 
 use super::{JobView, SubtaskView, VertexView};
 
-/// Watermarks beyond these say that there is none yet, or that all input has ended.
+/// A watermark outside this range means that there is none yet, or that all input has ended.
 const WATERMARKS: std::ops::RangeInclusive<i64> = -8_640_000_000_000_000..=8_640_000_000_000_000;
 
 fn watermark(subtask: &SubtaskView, name: &str) -> Option<i64> {

@@ -1,8 +1,8 @@
-//! A task's numbers under Flink's names. Pure.
+//! A task's metrics, under Flink's names. Performs no I/O.
 
 use streamkeeper_dataflow::metrics::TaskMetrics;
 
-/// What is measured of an operator, under Flink's names.
+/// An operator's metrics, under Flink's names.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OperatorView {
     /// Its metrics.
@@ -63,7 +63,7 @@ pub(crate) fn named(values: &[i64]) -> Vec<(&'static str, i64)> {
     names.iter().zip(values).map(|((name, _), value)| (*name, *value)).collect()
 }
 
-/// Which metrics have a rate, and its name.
+/// The counters that have a rate, each with the rate's name.
 const RATES: [(&str, &str); 7] = [
     ("numRecordsIn", "numRecordsInPerSecond"),
     ("numBytesIn", "numBytesInPerSecond"),

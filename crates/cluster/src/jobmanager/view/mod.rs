@@ -1,8 +1,9 @@
-//! What can be seen of a cluster: what REST and the command line show.
+//! Read-only views of a cluster, which the REST API and the CLI display.
 //!
-//! - `vertices`, `metrics`: a job's graph, and the numbers of its tasks
-//! - `history`, `notices`: its checkpoints, its failures and what it has said, which are bounded; `checkpointing`: how it takes checkpoints
-//! - `lag`: how far it has come in event time; `calls`: what a task hangs in
+//! - `vertices`, `metrics`: a job's graph, and its tasks' metrics
+//! - `history`, `notices`: its bounded history of checkpoints, failures and warnings; `checkpointing`: its
+//!   checkpoint settings
+//! - `lag`: its event-time lag; `calls`: the call in which a task is stuck
 
 mod calls;
 mod checkpointing;
@@ -36,8 +37,8 @@ use crate::planner;
 pub use crate::process::ProcessStatus;
 use crate::tables::Marker;
 
-/// How a job's problem begins that lacks slots.
-pub(crate) const WAITS_FOR_SLOTS: &str = "it waits for slots";
+/// The prefix of the problem that a job reports when it lacks slots.
+pub(crate) const WAITS_FOR_SLOTS: &str = "waiting for slots";
 
 /// A cluster, as a JobManager sees it. Only the leader sees tasks and free slots.
 #[derive(Debug, Clone, Default)]
@@ -136,7 +137,7 @@ pub struct JobView {
     pub vertices: Vec<VertexView>,
 }
 
-/// A vertex of a job.
+/// A job vertex with its subtasks.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VertexView {
     /// What it is.
@@ -194,7 +195,7 @@ impl JobView {
     }
 }
 
-/// What the subtasks of a vertex together have had of an operator.
+/// An operator's metrics, summed over the subtasks of its vertex.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct OperatorTotals {
     /// Rows that it has taken.

@@ -1,22 +1,24 @@
-//! What a job has told whoever runs it although it goes on, from all its processes: pure, and bounded.
+//! A bounded collection of a job's non-fatal notices (warnings and lost rows) from all its processes.
+//! Performs no I/O.
 //!
-//! Invariants: what a process tells again counts once, whoever passes it on. Where there are too many texts, warnings give way to losses, and more
-//! losses are counted together.
+//! Invariants: a notice that a process resends is counted once, by whichever route it arrives. When there are
+//! too many distinct texts, warnings are evicted in favor of data losses, and further losses are counted
+//! together.
 
 use std::collections::BTreeMap;
 
 use streamkeeper_dataflow::notice::{Kind, MAX_TEXTS, Notice, show};
 
-/// Texts that are kept of a job: those of several processes may differ.
+/// Maximum number of distinct texts per job. Different processes may report different texts.
 const MAX_NOTICES: usize = 4 * MAX_TEXTS;
 
-/// Processes whose counts are told apart.
+/// Maximum number of processes whose counts are tracked separately.
 const MAX_SOURCES: usize = 256;
 
-/// Stands for all losses for which there is no room.
-const OTHERS: &str = "there are more losses than are listed: the log has them";
+/// The text under which losses are counted once the list is full.
+const OTHERS: &str = "more data losses occurred than are listed here: see the log";
 
-/// What was said, as often as it was.
+/// One notice, with its number of occurrences.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoticeView {
     /// What it is about.
@@ -45,7 +47,7 @@ impl NoticeView {
     }
 }
 
-/// All that a job has said, the first first.
+/// All notices of a job, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NoticeHistory(Vec<NoticeView>);
 

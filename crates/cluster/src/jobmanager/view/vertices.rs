@@ -1,11 +1,11 @@
-//! What the vertices of a job's graph are: always the same for the same graph. Pure.
+//! Static descriptions of a job graph's vertices, which are deterministic for a given graph. Performs no I/O.
 
 use std::sync::Arc;
 
 use streamkeeper_dataflow::config::secret::hidden;
 use streamkeeper_dataflow::graph::{Chained, JobGraph, Vertex};
 
-/// What a vertex is.
+/// The static description of a job vertex.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VertexShape {
     /// 32 hexadecimal digits: always the same for an operator with the same uid at its head.
@@ -30,7 +30,7 @@ pub struct VertexShape {
     pub inputs: Vec<(usize, &'static str)>,
 }
 
-/// An operator of a vertex.
+/// The static description of an operator in a vertex.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperatorShape {
     /// 32 hexadecimal digits: always the same for an operator with the same uid.

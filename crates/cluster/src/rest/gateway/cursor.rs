@@ -1,9 +1,10 @@
-//! Which batches of a query are on which page: pure.
+//! Pagination of a query's result: maps batches to pages. Performs no I/O.
 //!
-//! Invariants: each row is on one page, and pages are given in order. The last one can be had again, for a client that has lost the answer. No row
-//! is kept here for that: the job keeps its batches until later ones are asked for.
+//! Invariants: each row is on exactly one page, and pages are returned in order. The last page can be fetched
+//! again, in case the client lost the response. No rows are buffered here for that: the job retains its
+//! batches until later ones are requested.
 
-/// A page that was given.
+/// A page that was returned to the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Given {
     /// The position of its first batch, and how many it has.
@@ -12,7 +13,7 @@ pub(super) struct Given {
     pub(super) rows: u64,
 }
 
-/// What a client gets for a token.
+/// The page that a token refers to.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Page {
     /// What there is from this position on, of at most so many rows.
@@ -49,7 +50,8 @@ impl Cursor {
             Some(0) => Ok(Page::Next { from: self.position(), most: self.left }),
             Some(1) => Ok(Page::Again(self.last)),
             _ => Err(format!(
-                "There is no page {token}: the next one is {}, and only the one before that can be had again.",
+                "Invalid page token {token}: the next page is {}, and only the page before it can be \
+                 fetched again.",
                 self.token
             )),
         }

@@ -1,4 +1,5 @@
-//! What only the leader can tell or do, asked for a client: here if this JobManager leads, and otherwise there, with the client's login.
+//! Executes SQL Gateway requests that need the leader: locally if this JobManager leads, and otherwise on the
+//! leader, with the client's credentials.
 
 use std::time::Duration;
 
@@ -18,16 +19,16 @@ use super::operation::{Fetched, Jobs};
 use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 
-/// How long a leader may take: a thread waits for it.
+/// Timeout of a request to the leader. A thread blocks meanwhile.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Its answers are no larger, in bytes: the largest row, as Base64.
+/// Maximum size of the leader's response: the largest row, in Base64.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
-/// A page has batches until they are so large, in bytes.
+/// Batches are added to a page until it reaches this size.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// A request of a client.
+/// Sends requests to the leader on behalf of one client request.
 pub(super) struct Asking<'a>(pub(super) &'a Api, pub(super) &'a Call);
 
 impl Jobs for Asking<'_> {
@@ -68,7 +69,7 @@ pub(super) fn stop(api: &Api, call: &Call, job: JobId, body: Value) -> Result<St
     let answer =
         ask(api, call.with(&path, &[("jobid", &job.to_string())], Some(&body))?, &path, savepoints::stop)?;
     let id = answer["request-id"].as_str().and_then(|id| id.parse::<JobId>().ok());
-    id.map(|id| id.to_string()).ok_or_else(|| damaged("it names no request"))
+    id.map(|id| id.to_string()).ok_or_else(|| damaged("it has no request id"))
 }
 
 fn savepoint(api: &Api, call: &Call, job: JobId, trigger: &str) -> Result<Option<String>, RestError> {
@@ -84,11 +85,11 @@ fn savepoint(api: &Api, call: &Call, job: JobId, trigger: &str) -> Result<Option
 }
 
 fn damaged(reason: impl std::fmt::Display) -> RestError {
-    RestError::new(StatusCode::BAD_GATEWAY, format!("The leader's answer cannot be read: {reason}"))
+    RestError::new(StatusCode::BAD_GATEWAY, format!("Cannot parse the leader's response: {reason}"))
 }
 
 fn away(reason: impl std::fmt::Display) -> RestError {
-    RestError::new(StatusCode::SERVICE_UNAVAILABLE, format!("No leader answers: {reason}"))
+    RestError::new(StatusCode::SERVICE_UNAVAILABLE, format!("The leader is unavailable: {reason}"))
 }
 
 /// The answer to a request for `path`, which `act` gives where it leads. One with a body is a POST.
@@ -97,11 +98,11 @@ fn ask(api: &Api, call: Call, path: &str, act: Act) -> Result<Value, RestError> 
     if leads {
         return match act(api, &call)? {
             Reply::Json(_, answer) => Ok(answer),
-            _ => Err(damaged("it is no JSON")),
+            _ => Err(damaged("invalid JSON")),
         };
     }
     let leader = leader.filter(|leader| leader.leader != api.handle.id() && !leader.rest_address.is_empty());
-    let leader = leader.ok_or_else(|| away("nobody leads just now"))?;
+    let leader = leader.ok_or_else(|| away("no JobManager is currently the leader"))?;
     let method = if call.body.is_empty() { Method::GET } else { Method::POST };
     let mut request = Request::builder().method(method).uri(path).header(header::CONTENT_TYPE, JSON);
     if let Some(login) = call.authorization {
@@ -115,11 +116,14 @@ fn ask(api: &Api, call: Call, path: &str, act: Act) -> Result<Value, RestError> 
         Ok((status, body.map_err(|error| error.to_string())?))
     };
     let answered: Result<_, String> = block_on(async { tokio::time::timeout(PATIENCE, answered).await })
-        .unwrap_or_else(|_| Err(format!("it is silent for {} s", PATIENCE.as_secs())));
+        .unwrap_or_else(|_| Err(format!("no response within {} s", PATIENCE.as_secs())));
     let (status, body) = answered.map_err(|reason| away(format!("{}: {reason}", leader.leader)))?;
     let answer: Value = serde_json::from_slice(&body).map_err(damaged)?;
     match answer["errors"][0].as_str() {
         _ if status.is_success() => Ok(answer),
-        reason => Err(RestError::new(status, reason.unwrap_or("The leader does not say why it refuses."))),
+        reason => Err(RestError::new(
+            status,
+            reason.unwrap_or("The leader rejected the request without giving a reason."),
+        )),
     }
 }

@@ -1,10 +1,12 @@
-//! Flink's SQL Gateway: sessions in which statements are executed, and their results page by page.
+//! Flink's SQL Gateway API: sessions that execute statements, with paginated results.
 //!
-//! A session lives in the JobManager at which it was opened, whether that leads or not, so that it outlasts leaders; the others forward to it. Nothing runs for it between
-//! requests: a statement is planned and submitted before its request is answered, and rows stay with their job until they are asked for.
+//! A session lives in the JobManager that opened it, leader or not, so it survives leader changes; the other
+//! JobManagers forward to it. A session has no background work: a statement is planned and submitted before
+//! its request returns, and rows stay in their job until they are fetched.
 //!
-//! - `sessions`: who has which, and their limits; `statement`: what is done for one; `operation`: what has become of it
-//! - `cursor`: which rows are on which page (pure); `page`: how a page is written; `leader`: what only the leader can tell
+//! - `sessions`: open sessions and their limits; `statement`: statement execution; `operation`: a statement's
+//!   status and result
+//! - `cursor`: pagination; `page`: the JSON of a page; `leader`: requests that need the leader
 
 mod cursor;
 mod leader;
@@ -30,7 +32,7 @@ use super::scripts::console;
 use crate::console::{Outcome, RowFormat, Settings};
 use crate::lock::lock;
 
-/// What its paths may begin with. They answer alike.
+/// The accepted path prefixes. All versions behave the same.
 pub(super) const VERSIONS: [&str; 4] = ["/v1", "/v2", "/v3", "/v4"];
 
 /// A path as it is in all versions.
@@ -137,7 +139,8 @@ pub(super) fn configure(api: &Api, call: &Call) -> Result<Reply, RestError> {
     let (outcome, changes) = statement::plan(api, &mut **sql, &text, &settings)?;
     if !matches!(outcome, Outcome::Done) {
         return Err(RestError::bad_request(
-            "A session is configured by SET, RESET, USE, and CREATE, ALTER and DROP without a query: execute other statements.",
+            "Only SET, RESET, USE, and CREATE, ALTER and DROP without a query can configure a \
+             session: execute other statements instead.",
         ));
     }
     statement::carry_out(api, call, outcome, changes)?;
@@ -201,6 +204,7 @@ pub(super) fn result(api: &Api, call: &Call) -> Result<Reply, RestError> {
 
 /// `POST /sessions/:session/scripts`.
 pub(super) fn deploy(_: &Api, _: &Call) -> Result<Reply, RestError> {
-    let message = "A script gets no cluster of its own here: execute its statements in the session.";
+    let message =
+        "Deploying a script in application mode is not supported: execute its statements in the session.";
     Err(RestError::new(StatusCode::NOT_IMPLEMENTED, message))
 }

@@ -1,7 +1,8 @@
-//! What has become of a statement. It moves on when its client asks.
+//! A SQL Gateway operation: the status and result of one statement. It advances when the client polls it.
 //!
-//! Invariants: a result has each row once and in order, or ends with an error that is given from then on; it is never shorter in silence. A query's
-//! job ends with its operation, and a job that writes does not.
+//! Invariants: a result contains each row once and in order, or ends with an error that is returned from then
+//! on; it is never silently truncated. Closing the operation cancels a query's job, but not a job that writes
+//! to a sink.
 
 use std::time::{Duration, Instant};
 
@@ -17,13 +18,14 @@ use crate::error::Error;
 use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 
-/// How long nobody may tell of a job before its client is told so: longer than it takes to depose a leader whose host is gone.
+/// How long a job's status may be unavailable before the client gets an error. It is longer than the failover
+/// from a leader whose host is down.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Clients ask again at once when there was nothing: the answer comes so much later, at first and at most.
+/// The initial and the maximum delay of an empty response, because clients poll again immediately.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
-/// The cluster, as it is asked for one request of a client.
+/// Access to the cluster's jobs on behalf of one client request.
 pub(super) trait Jobs {
     fn handle(&self) -> &JobManagerHandle;
 
@@ -34,7 +36,7 @@ pub(super) trait Jobs {
     fn savepoint(&self, job: JobId, trigger: &str) -> Result<Option<String>, RestError>;
 }
 
-/// Batches of a query, or why there are none.
+/// A query's batches, or the reason why there are none.
 pub(super) struct Fetched {
     pub(super) state: JobState,
     pub(super) attempt: Option<u32>,
@@ -44,7 +46,7 @@ pub(super) struct Fetched {
     pub(super) error: Option<String>,
 }
 
-/// What has to happen to a job before its statement is done.
+/// The job event that completes a statement.
 pub(super) enum Awaited {
     Finish,
     /// In whatever way.
@@ -70,7 +72,7 @@ struct Query {
     is_over: bool,
 }
 
-/// Since when nobody tells of a job.
+/// Since when a job's status has been unavailable.
 #[derive(Default)]
 struct Silence(Option<Instant>);
 
@@ -197,7 +199,7 @@ impl Operation {
                     batches = jobs.fetch(query.job, query.attempt, given.from)?.batches;
                 }
                 let gone =
-                    || RestError::new(StatusCode::CONFLICT, "The rows of this page are not kept any more.");
+                    || RestError::new(StatusCode::CONFLICT, "The rows of this page are no longer available.");
                 let (reply, _) =
                     query.write(batches.get(..given.batches).ok_or_else(gone)?, given.rows, asked)?;
                 return Ok(reply);
@@ -237,8 +239,8 @@ impl Query {
         let message = match state {
             JobState::Failed => format!("The query failed: {}", error.unwrap_or_default()),
             JobState::Canceled | JobState::Finished => format!(
-                "The query was ended before all its rows were fetched: somebody has cancelled job {}, or none were asked for within \
-                 client.heartbeat.timeout.",
+                "The query ended before all its rows were fetched: job {} was cancelled, or no rows \
+                 were requested within client.heartbeat.timeout.",
                 self.job
             ),
             _ => return Ok((batches, has_end)),
@@ -265,7 +267,11 @@ impl Query {
         if !std::mem::replace(&mut self.is_over, true)
             && let Err(error) = cancel(handle, self.job)
         {
-            tracing::warn!("job {} runs until the cluster misses its client: {}", self.job, error.message);
+            tracing::warn!(
+                "cannot cancel job {}, which keeps running until its client heartbeat times out: {}",
+                self.job,
+                error.message
+            );
         }
     }
 }
@@ -283,12 +289,13 @@ fn awaited(jobs: &dyn Jobs, job: JobId, what: &Awaited) -> Result<Option<Table>,
     let view = jobs
         .handle()
         .job(job)?
-        .ok_or_else(|| RestError::not_found(format!("Job {job} is not known any more.")))?;
+        .ok_or_else(|| RestError::not_found(format!("Job {job} is no longer known.")))?;
     let failed = |message| Err(RestError::new(StatusCode::CONFLICT, message));
     match (what, view.state) {
         (Awaited::Savepoint(trigger), state) => match jobs.savepoint(job, trigger) {
             Err(error) if error.status == StatusCode::NOT_FOUND => failed(format!(
-                "The leader has changed, and nobody knows whether the savepoint was taken: job {job} is {state}. Look at its events."
+                "The leader has changed, so it is unknown whether the savepoint was taken: job {job} \
+                 is {state}. Check the job's events."
             )),
             // A job that goes on from it must not find this one running.
             path => {

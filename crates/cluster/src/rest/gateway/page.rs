@@ -1,4 +1,5 @@
-//! A page of a result as Flink writes it, and the small tables of statements that are no queries: pure.
+//! Serializes a result page in Flink's format, and builds the small result tables of statements that are not
+//! queries. Performs no I/O.
 
 use axum::body::Body;
 use serde_json::{Value, json};
@@ -7,7 +8,7 @@ use super::super::reply::{JSON, Reply, RestError};
 use crate::console::{Row, RowFormat};
 use crate::job_id::JobId;
 
-/// Which page a request is for.
+/// The page and row format that a request asks for.
 pub(super) struct Asked<'a> {
     /// It ends with the token.
     pub(super) path: &'a str,
@@ -15,7 +16,7 @@ pub(super) struct Asked<'a> {
     pub(super) format: RowFormat,
 }
 
-/// What all pages of a result have in common.
+/// The fields that all pages of a result share.
 pub(super) struct Head<'a> {
     pub(super) columns: &'a Value,
     pub(super) job: Option<JobId>,
@@ -53,7 +54,7 @@ impl Asked<'_> {
     }
 }
 
-/// What the texts of a column stand for.
+/// The SQL type of a column whose values are given as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Text,
@@ -62,7 +63,7 @@ pub(super) enum Kind {
     Instant,
 }
 
-/// Rows that are known at once: they are one page.
+/// A result that is complete immediately, and fits on one page.
 pub(super) struct Table {
     columns: Vec<(String, Kind)>,
     rows: Vec<Row>,
@@ -128,7 +129,7 @@ impl Table {
             }
             1 => Ok(asked.page(&head, None)),
             token => {
-                Err(RestError::bad_request(format!("There is no page {token}: all rows are on page 0.")))
+                Err(RestError::bad_request(format!("Invalid page token {token}: all rows are on page 0.")))
             }
         }
     }

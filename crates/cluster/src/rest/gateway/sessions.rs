@@ -1,6 +1,7 @@
-//! The sessions that are open, and their operations.
+//! The open SQL Gateway sessions, and their operations.
 //!
-//! Invariants: a session is its user's; to others it does not exist. What is kept for a client that never closes anything is bounded.
+//! Invariants: a session is visible only to the user who opened it. Memory use is bounded even if a client
+//! never closes anything.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -16,11 +17,12 @@ use crate::job_id::JobId;
 use crate::jobmanager::JobManagerHandle;
 use crate::lock::lock;
 
-/// Operations of a session, and bytes of the answers that they keep. For more, the oldest go that are over.
+/// Maximum number of operations per session. Beyond it, or beyond [`MAX_KEPT_BYTES`] of results, the oldest
+/// finished operations are evicted.
 const MAX_OPERATIONS: usize = 64;
 const MAX_KEPT_BYTES: usize = 1 << 20;
 
-/// What a client has between its requests.
+/// A client's state between requests.
 pub(crate) struct Session {
     user: Option<String>,
     pub(super) sql: Mutex<Box<dyn console::Session>>,
@@ -35,7 +37,7 @@ struct Kept {
     asked: Instant,
 }
 
-/// All of a JobManager, by their handles, each with when it was last asked for.
+/// A JobManager's sessions by handle, each with its last access time.
 pub(crate) struct Sessions {
     /// What their handles begin with.
     mark: String,
@@ -89,8 +91,9 @@ impl Sessions {
             open.get_mut(handle).filter(|(session, _)| session.user.as_deref() == user)
         else {
             return Err(RestError::not_found(format!(
-                "Session '{handle}' does not exist. It was closed or idle for too long, or its JobManager is gone: \
-                 open a new one. Tables that are not temporary, and jobs that write, are still there."
+                "Session '{handle}' does not exist. It was closed, it expired, or its JobManager is \
+                 gone: open a new one. Non-temporary tables and jobs that write to sinks are not \
+                 affected."
             )));
         };
         *asked = Instant::now();
@@ -134,7 +137,8 @@ impl Sessions {
                 Some(kept) => lock(&kept.operation).close(handle),
                 None if is_full => {
                     let message = format!(
-                        "{MAX_OPERATIONS} operations of this session are under way, which is the limit: read one to its end, or close it."
+                        "{MAX_OPERATIONS} operations of this session are in progress, which is the \
+                         limit: fetch one to its end, or close it."
                     );
                     return Err(RestError::new(StatusCode::TOO_MANY_REQUESTS, message));
                 }
@@ -163,7 +167,7 @@ impl Session {
         let mut operations = lock(&self.operations);
         let Some(kept) = operations.iter_mut().find(|kept| kept.handle == handle) else {
             return Err(RestError::not_found(format!(
-                "Operation '{handle}' does not exist. It was closed, or was over and has made room for later ones."
+                "Operation '{handle}' does not exist. It was closed, or it had finished and was evicted."
             )));
         };
         kept.asked = Instant::now();

@@ -1,6 +1,6 @@
-//! What is done for a statement: it is planned, the catalog is changed, and its job is submitted or ended.
+//! Executes a SQL Gateway statement: plans it, updates the catalog, and submits or stops its job.
 //!
-//! All of that goes through ZooKeeper, so that it needs no leader. Only a savepoint is the leader's to take.
+//! All of this goes through ZooKeeper, so it needs no leader. Only savepoints do.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::console::{Outcome, Session, Settings, StatementError};
 use crate::job_id::JobId;
 use crate::journal::{self, Note};
 
-/// How long it is waited until a job that was submitted is among those that are shown, and between two looks.
+/// How long to wait until a submitted job appears in the job list, and the polling interval.
 const SHOWN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(2));
 
 pub(super) fn plan(
@@ -93,7 +93,7 @@ fn change_catalog(api: &Api, call: &Call, changes: &[Change]) -> Result<(), Rest
 /// Writes down who has asked for it, as for other requests.
 fn note(api: &Api, call: &Call, what: &str, job: impl std::fmt::Display) {
     let note = Note::new(journal::Kind::Request).actor(format!("client {}", call.client));
-    api.handle.journal().record(note.job(job).subject(what).reason("in a session of the SQL Gateway"));
+    api.handle.journal().record(note.job(job).subject(what).reason("in a SQL Gateway session"));
 }
 
 fn submit(api: &Api, call: &Call, spec: JobSpec) -> Result<JobId, RestError> {

@@ -222,7 +222,7 @@ fn what_cannot_be_planned_is_refused_and_a_job_waits_for_slots() {
     handle.submit(JOB, spec("numbers", 3)).unwrap();
     let _first = cluster.task_manager("a", 2);
     wait_for("a TaskManager", || handle.view().unwrap().task_managers.iter().any(|t| t.connected));
-    let waits = ["it waits for slots: it needs 3, and there are 2 for it".to_owned()];
+    let waits = ["waiting for slots: 3 needed, 2 available".to_owned()];
     wait_for("it says what it waits for", || job(&handle).unwrap().problems == waits);
     assert_eq!(job(&handle).unwrap().state, JobState::Created);
     let _second = cluster.task_manager("b", 1);

@@ -87,7 +87,10 @@ fn what_does_not_fit_is_refused_and_nothing_stops() {
     assert!(done.reason.as_ref().is_some_and(|reason| reason.contains("/proc/nowhere")), "{done:?}");
     let slots = Wanted { parallelism: 4, ..wish(&cluster, "z", spec("second", 2)) };
     assert!(handle.upgrade(JOB, slots).unwrap());
-    assert_eq!(outcome(&handle, "z").reason.as_deref(), Some("there are no 4 slots for it"));
+    assert_eq!(
+        outcome(&handle, "z").reason.as_deref(),
+        Some("the new version needs 4 slots, which are not available")
+    );
     let now = wait_for_tasks(&handle);
     assert_eq!((now.name.as_str(), now.restarts, now.parallelism), ("numbers", 0, 2), "nothing was stopped");
 

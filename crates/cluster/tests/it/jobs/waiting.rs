@@ -145,7 +145,7 @@ fn a_leader_that_finds_a_damaged_spec_lets_the_tasks_run_on_until_it_is_repaired
     block_on(shell.close());
     let manager = cluster.job_manager("second");
     let handle = manager.handle();
-    wait_for_problem(&handle, "its `spec` in ZooKeeper is not valid");
+    wait_for_problem(&handle, "`spec` in ZooKeeper is not valid");
     assert_eq!(job(&handle).unwrap().state, JobState::Running);
     wait_until_it_reads_on(&cluster);
     write(&manager, JobPart::Spec, &in_force);
@@ -159,7 +159,7 @@ fn a_wish_that_cannot_be_understood_is_told() {
     let (manager, before) = run(&cluster);
     let handle = manager.handle();
     let valid = write(&manager, JobPart::Desired, br#"{"v":1,"state":"cancelled"}"#);
-    wait_for_problem(&handle, "its `desired` in ZooKeeper is not valid: unknown variant `cancelled`");
+    wait_for_problem(&handle, "`desired` in ZooKeeper is not valid: unknown variant `cancelled`");
     wait_for_checkpoint(&handle);
     assert_eq!(refused(&handle, |event| event.reason.contains("`cancelled`")), 1, "once");
     write(&manager, JobPart::Desired, &valid);

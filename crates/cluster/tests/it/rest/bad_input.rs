@@ -95,7 +95,7 @@ fn what_is_not_there_or_makes_no_sense_is_refused() {
     let unknown = json!({ "ids": UNKNOWN, "spec": { "name": "numbers", "kind": "program" } }).to_string();
     assert_eq!(refused("POST", jobs, unknown.as_bytes()).0, 400);
     let (status, error) = refused("POST", jobs, &vec![b' '; (4 << 20) + 1]);
-    assert_eq!((status, error.as_str()), (413, "The body is too long: the limit is 4194304 bytes."));
+    assert_eq!((status, error.as_str()), (413, "The request body is too long: the limit is 4194304 bytes."));
     let wrong = submit(at, None, "wrong", 1);
     assert_eq!((wrong.status, wrong.error().contains("there is no such table")), (400, true), "{wrong:?}");
     let mut random = 7u64;

@@ -93,7 +93,7 @@ fn a_job_is_submitted_seen_and_canceled() {
     let again = submit(at, Some(&job), "numbers", 2);
     assert_eq!((again.status, again.json()), (201, json!({ "jobid": job, "already": true })));
     let other = submit(at, Some(&job), "numbers", 1);
-    assert_eq!((other.status, other.error().contains("another spec")), (409, true), "{other:?}");
+    assert_eq!((other.status, other.error().contains("a different spec")), (409, true), "{other:?}");
 
     let details = wait_for_tasks(at, &job);
     let tasks = details["status-counts"]["RUNNING"].as_u64().unwrap();

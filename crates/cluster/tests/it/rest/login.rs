@@ -82,7 +82,7 @@ fn each_path_needs_its_role_at_the_leader_and_at_a_standby() {
     }
     let refused = ask(leader.address(), "GET", "/jobs", None);
     assert!(refused.head.to_ascii_lowercase().contains("www-authenticate: basic"), "{refused:?}");
-    assert!(refused.error().contains("needs a login"), "{refused:?}");
+    assert!(refused.error().contains("Authentication required"), "{refused:?}");
     // Whoever asks for events gets those of all JobManagers.
     let events = ask(standby.address(), "GET", "/v1/streamkeeper/events", Some(&as_role("see"))).json();
     assert_eq!((events["jobmanagers"].as_array().unwrap().len(), &events["missing"]), (2, &json!([])));

@@ -77,7 +77,10 @@ fn a_job_ends_with_a_savepoint_and_goes_on_from_it_at_another_parallelism() {
         assert!(!kept.exists());
         let again =
             operation(at, "/savepoint-disposal", "/savepoint-disposal", &json!({ "savepoint-path": kept }));
-        assert!(again["failure-cause"]["stack-trace"].as_str().unwrap().contains("no savepoint"), "{again}");
+        assert!(
+            again["failure-cause"]["stack-trace"].as_str().unwrap().contains("not a savepoint"),
+            "{again}"
+        );
 
         let body = json!({ "targetDirectory": savepoints, "drain": false });
         let last = location(&operation(at, &of_job("stop"), &of_job("savepoints"), &body));
@@ -275,5 +278,9 @@ fn what_makes_no_sense_is_refused() {
     assert_eq!(get_json(at, &format!("/jobs/{job}/status"))["status"], "RUNNING");
 
     let nowhere = go_on(at, None, Path::new("/nowhere/at/all"), "NO_CLAIM", 1);
-    assert_eq!((nowhere.status, nowhere.error().contains("no such directory")), (400, true), "{nowhere:?}");
+    assert_eq!(
+        (nowhere.status, nowhere.error().contains("the directory does not exist")),
+        (400, true),
+        "{nowhere:?}"
+    );
 }
