@@ -64,7 +64,7 @@ def main() -> None:
             theirs, _ = final_rows(query, command(args.binary, flink, path))
             if ours != theirs or not ours:
                 sys.exit(f"{query}: {(theirs - ours).total()} rows are missing, {(ours - theirs).total()} too many: {[*(ours - theirs)][:2]}")
-            print(f"{query}: the same {ours.total()} rows, with state {'on disk' if 'state has no room' in said else 'in memory'}", flush=True)
+            print(f"{query}: the same {ours.total()} rows, with state {'on disk' if 'state exceeds the memory limit' in said else 'in memory'}", flush=True)
 
 
 if __name__ == "__main__":

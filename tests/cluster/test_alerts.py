@@ -328,7 +328,7 @@ class FailingCluster(AlertWatcher):
         told = self.receivers.settings()
         self.set(SETTINGS | {"receivers": told})
         tried = self.alerts("test")
-        if tried.count("it has the message") != len(told):
+        if tried.count("delivered") != len(told):
             fail(f"alerts test: {tried} {self.receivers.wrong}")
         # It stops nobody else's mail.
         told["mail"]["email"]["to"].insert(0, receivers.UNKNOWN)
@@ -344,7 +344,7 @@ class FailingCluster(AlertWatcher):
         self.metrics()
         told = self.judge()
         (mail,) = (of for of in cluster.ask("/v1/streamkeeper/alerts")["receivers"] if of["name"] == "mail")
-        if mail["error"] != f"{receivers.UNKNOWN}: it answers 550 no such user":
+        if mail["error"] != f"{receivers.UNKNOWN}: the mail server replied 550 no such user":
             fail(f"who gets no mail is not told: {mail}")
         if wrong := self.receivers.check():
             fail("\n".join(wrong))

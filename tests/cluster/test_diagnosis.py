@@ -140,7 +140,7 @@ def hot_key(host):
     airports = "(SELECT DISTINCT k, 1 AS one FROM ticks) AS a"
     sql = ticks("blackhole", f"SELECT {SLOW.format('t.n + a.one')} FROM ticks AS t JOIN {airports} ON t.k = a.k", 20_000, key)
     with host.runs("flights", sql, "-p", "4"):
-        return host.tell("hot key", "skew", "flights", "'EWR' is in")
+        return host.tell("hot key", "skew", "flights", "'EWR' accounts for")
 
 
 def slow_function(host):
@@ -169,7 +169,7 @@ def ailing(host, what, content=""):
 
 def slow_disk(host):
     with host.runs("steady", ticks("blackhole", "SELECT COUNT(*) FROM ticks GROUP BY n")), ailing(host, "slow", "1500"):
-        return host.tell("slow disk", "slow-checkpoint", "steady", "went to writing the state")
+        return host.tell("slow disk", "slow-checkpoint", "steady", "were spent writing the state")
 
 
 def full_disk(host):
@@ -197,7 +197,7 @@ def little_memory(host):
     with open(f"/proc/{process}/status") as status:
         size = int(re.search(r"VmSize:\s+(\d+) kB", status.read()).group(1)) << 10
     subprocess.run(["prlimit", f"--pid={process}", f"--as={size + size // 20}:"], check=True)
-    told = host.tell("memory nearly gone", "memory", "tm1", "of its memory is left")
+    told = host.tell("memory nearly gone", "memory", "tm1", "of memory is free")
     subprocess.run(["prlimit", f"--pid={process}", "--as=unlimited:"], check=True)
     return told
 
@@ -225,7 +225,7 @@ def late_rows(host):
 
 
 def poison(host):
-    return rows(host, "poison records", "malformed-rows", lambda now: [(now, "x")] * 100, "could not be read")
+    return rows(host, "poison records", "malformed-rows", lambda now: [(now, "x")] * 100, "were malformed")
 
 
 # The faults of a group share a cluster, one after the other.

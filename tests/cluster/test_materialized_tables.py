@@ -142,7 +142,7 @@ def alter(bank):
     upgraded = bank.command("upgrade", job, "--savepoint-dir", "savepoints", "-e", "CREATE OR ALTER " + BALANCES.replace("'1'", "'2'"))
     expect("upgrade", (upgraded, bank.status()["jobid"] == job), has("runs the new version", "True"))
     expect("no other upgrade", bank.command("upgrade", job, "--savepoint-dir", "savepoints", "-e", "CREATE MATERIALIZED TABLE other AS SELECT 1 AS n"),
-           has("keeps default_database.balances"))
+           has("materialized table default_database.balances"))
     expect("all rows", bank.sql("SELECT * FROM balances ORDER BY 1") == bank.rows(), True)
     debts = collections.Counter(-(-balance // 100) for balance in bank.balances.values() if balance < 0)
     bank.becomes("a table that has followed it all the time", "SELECT hundreds, count(*) FROM debts GROUP BY 1 ORDER BY 1", sorted(debts.items()))

@@ -77,7 +77,7 @@ def test_cancel_frees_the_slot(binary, directory, cleanup):
     done = command(cluster, "cancel", stuck)
     took = time.monotonic() - began
     check(done.returncode == 0 and f"Cancelled job {stuck}." in done.stdout, f"cancel: {done}")
-    check("told to" in done.stderr and "seen[Sink]" in done.stderr, f"cancel does not say what it waits for: {done.stderr}")
+    check("that were cancelled" in done.stderr and "seen[Sink]" in done.stderr, f"cancel does not say what it waits for: {done.stderr}")
     check(took > TIMEOUT - 1, f"nothing has hung: cancelled after {took:.1f} s")
     shown = cluster.ask("/overview")
     check(shown["slots-available"] == shown["slots-total"] - 1, f"its slot is taken: {shown}")

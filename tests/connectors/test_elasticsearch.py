@@ -183,7 +183,7 @@ def test_retries_authentication_and_tls(runner, directory):
     one = "INSERT INTO t VALUES (1, 'a');"
     for said, options, part, count in [([429], {"sink.bulk-flush.backoff.max-retries": "2"}, "429 rejected: busy", 3), (401, {}, "'password'", 1),
                                        (429, {"sink.bulk-flush.backoff.strategy": "DISABLED"}, "429", 1), ([403], {"failure-handler": "ignore"}, "403", 1),
-                                       (200, {}, "no answer of _bulk", 1)]:
+                                       (200, {}, "invalid _bulk response", 1)]:
         with mock(lambda _, said=said: said) as (url, requests):
             runner.fails("SET 'restart-strategy.type' = 'none';" + table(url, "t", KEYED, options) + one, part)
             same(len(requests), count)

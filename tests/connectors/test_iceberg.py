@@ -206,7 +206,7 @@ def test_schema_evolution_and_snapshots(runner):
     table.append(pa.Table.from_pylist([{"id": 1, "old": "x", "gone": "g", "r": {"a": "A", "b": "B"}}], schema))
     first = table.current_snapshot()
     table.manage_snapshots().create_tag(first.snapshot_id, "first").create_branch(first.snapshot_id, "side").commit()
-    runner.refused("files", "INSERT INTO history (id) VALUES (1)", "format version 1 is only read")
+    runner.refused("files", "INSERT INTO history (id) VALUES (1)", "format version 1 is read-only")
     with table.update_schema() as change:
         change.rename_column("old", "new").delete_column("gone").update_column("id", types.LongType()).rename_column("r.a", "c")
     with table.update_schema() as change:
@@ -233,7 +233,7 @@ def test_schema_evolution_and_snapshots(runner):
     runner.run("files", "SELECT m FROM added /*+ OPTIONS('split-size' = '2000') */ WHERE m > 5", set(range(6, 1000)) - {7, 500})
     runner.run("files", f"INSERT INTO added VALUES (7); {BATCH} SELECT COUNT(*) FROM added", [999])
     runner.java.ask("list db.added orc")
-    runner.refused("files", "SELECT * FROM added", "is ORC, and only Parquet is read")
+    runner.refused("files", "SELECT * FROM added", "is ORC, but only Parquet is supported")
 
 
 def test_partition_transforms_and_pruning(runner):
@@ -344,7 +344,7 @@ def test_cluster_commits_once_under_faults(runner, parameters):
     rng, faults = random.Random(args.seed), args.faults
     runner.door.token = str(uuid.uuid4())
     wrong = runner.catalogs["objects"].replace("hush-hush", "hush")
-    runner.refused("files", f"CREATE CATALOG wrong WITH ('type' = 'iceberg', {wrong})", "does not give a token: 401")
+    runner.refused("files", f"CREATE CATALOG wrong WITH ('type' = 'iceberg', {wrong})", "failed to issue a token: 401")
     cluster = Cluster(runner.binary, f"keeper:{runner.binary}", f"{runner.directory}/cluster", task_managers=2, slots=2,
                       keys=["restart-strategy.type=fixed-delay", "restart-strategy.fixed-delay.attempts=1000", "restart-strategy.fixed-delay.delay=200 ms"])
     os.environ["STREAMKEEPER_SECRET_KEY"] = "ab" * 32

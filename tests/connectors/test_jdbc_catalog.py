@@ -18,7 +18,7 @@ def check_catalog(database, options, shown, refused):
     done = run(options, "INSERT INTO orders (id, note) VALUES (1, 'new'), (2, 'two')")
     found = database.ask("SELECT id, note FROM orders ORDER BY id")
     check(found == ["1,new", "2,two"], f"rows are written by their keys: {found} {done.stderr}")
-    always = {"DROP TABLE orders": "changes nothing", "CREATE TABLE t (a INT)": "changes nothing", "SELECT * FROM `no'ne`": "does not exist",
+    always = {"DROP TABLE orders": "is read-only", "CREATE TABLE t (a INT)": "is read-only", "SELECT * FROM `no'ne`": "does not exist",
               "USE nowhere": "does not exist"}
     for script, expected in (always | refused).items():
         done = run(options, script)

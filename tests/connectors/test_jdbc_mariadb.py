@@ -146,8 +146,8 @@ def test_tls(runner):
     for host, parameters, expected in [("127.0.0.1", "", "true"), ("127.0.0.1", "useSSL=false", "false"), ("127.0.0.1", "sslMode=REQUIRED", "true"),
                                        ("localhost", f"sslMode=VERIFY_IDENTITY&{trusted}", "true"), ("127.0.0.1", f"sslMode=VERIFY_CA&{trusted}", "true")]:
         runner.rows(seen(host, parameters), [expected])
-    runner.fails(seen("127.0.0.1", f"sslMode=VERIFY_IDENTITY&{trusted}"), "TLS with 127.0.0.1 fails", "the certificate is for")
-    runner.fails(seen("localhost", f"sslMode=VERIFY_CA&serverSslCert={directory}/other.crt"), "TLS with localhost fails")
+    runner.fails(seen("127.0.0.1", f"sslMode=VERIFY_IDENTITY&{trusted}"), "TLS handshake with 127.0.0.1 failed", "the certificate is for")
+    runner.fails(seen("localhost", f"sslMode=VERIFY_CA&serverSslCert={directory}/other.crt"), "TLS handshake with localhost failed")
 
 
 def test_server_restarts(runner):

@@ -164,7 +164,7 @@ def test_errors_name_the_row(runner):
     for name, key in [("short", ""), ("keyed", ", PRIMARY KEY (id) NOT ENFORCED")]:
         table = runner.table(name, f"id INT, v STRING{key}")
         runner.fails(table + f"INSERT INTO {name} VALUES (1, 'a'), (7, 'Annabel');", "value too long for type character varying(5)", "column v", "(id, v) = (7, Annabel)")
-        runner.fails(table + f"INSERT INTO {name} VALUES (1, 'a'), (8, U&'b\\0000');", "column `v` has the character U+0000", "(id, v) = (8, b\\0)", "REPLACE(v, ")
+        runner.fails(table + f"INSERT INTO {name} VALUES (1, 'a'), (8, U&'b\\0000');", "column `v` contains the character U+0000", "(id, v) = (8, b\\0)", "REPLACE(v, ")
     runner.fails(table + "INSERT INTO keyed VALUES (9, 'bad');", "keyed_v_check", "(9, bad)")
     # Without the right to make temporary tables.
     ask("REVOKE TEMP ON DATABASE postgres FROM PUBLIC; CREATE ROLE writer LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON keyed TO writer")
@@ -324,8 +324,8 @@ def test_tls(runner):
     runner.rows(seen("127.0.0.1", "sslmode=require"), ["true"])
     runner.rows(seen("localhost", f"sslmode=verify-full&{trusted}"), ["true"])
     runner.rows(seen("127.0.0.1", f"sslmode=verify-ca&{trusted}"), ["true"])
-    runner.fails(seen("127.0.0.1", f"sslmode=verify-full&{trusted}"), "TLS with 127.0.0.1 fails", "the certificate is for")
-    runner.fails(seen("localhost", f"sslmode=verify-ca&sslrootcert={directory}/other.crt"), "TLS with localhost fails")
+    runner.fails(seen("127.0.0.1", f"sslmode=verify-full&{trusted}"), "TLS handshake with 127.0.0.1 failed", "the certificate is for")
+    runner.fails(seen("localhost", f"sslmode=verify-ca&sslrootcert={directory}/other.crt"), "TLS handshake with localhost failed")
     own = f"&sslcert={directory}/carol.crt&sslkey={directory}/carol.key"
     runner.rows(seen("localhost", f"sslmode=verify-full&{trusted}{own}", username="carol"), ["true"])
     runner.fails(seen("localhost", f"sslmode=verify-full&{trusted}", username="carol"), "certificate")

@@ -317,7 +317,7 @@ def test_dead_letter_topic(runner):
           == {"topic": b"mixed", "partition": b"0", "offset": b"1", "stage": b"VALUE_CONVERTER"}, f"{headers}")
     runner.fails(runner.table("mixed") + "SELECT id FROM mixed;", "partition 0 of topic 'mixed', offset 1")
     runner.fails(runner.table("mixed", scan__dead_letter__topic="mixed") + "SELECT id FROM mixed;", "a topic that the table does not read")
-    runner.fails(runner.table("mixed", json__ignore_parse_errors="true", **options) + "SELECT id FROM mixed;", "'json.ignore-parse-errors' = 'true' leaves nothing")
+    runner.fails(runner.table("mixed", json__ignore_parse_errors="true", **options) + "SELECT id FROM mixed;", "'json.ignore-parse-errors' = 'true' cannot be combined")
     done = runner.run(runner.table("mixed", json__ignore_parse_errors="true").replace("\n", "") + "SELECT id FROM mixed WHERE id < 3;")
     check("partition 0 of topic 'mixed', offset 1: column `id`" in done.stderr, f"what was passed over is not told: {done.stderr}")
 
@@ -344,7 +344,7 @@ def test_tls_and_sasl(runner):
     trusted = {"properties__ssl__truststore__type": "PEM", "properties__ssl__truststore__location": runner.broker.certificate}
     for mechanism in ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"):
         runner.rows(secure(mechanism, "pw", **trusted), ["6"])
-        runner.fails(secure(mechanism, "no", **trusted), "log in to", "the user or the password is wrong")
+        runner.fails(secure(mechanism, "no", **trusted), "authenticate to", "the user or the password is wrong")
     runner.fails("SET 'restart-strategy.type' = 'none';" + secure("PLAIN", "pw", properties__default__api__timeout__ms="500"), "invalid peer certificate")
 
 
@@ -384,11 +384,11 @@ def test_oauth_tokens(runner):
 
     runner.rows(by_token("places", "pw") + "SELECT COUNT(*) FROM places;", ["6"])
     check(set(Tokens.given) == {"grant_type=client_credentials&scope=kafka+all"}, f"{Tokens.given}")
-    runner.fails(by_token("places", "no") + "SELECT COUNT(*) FROM places;", "gives no token", "status 401", "invalid_client")
+    runner.fails(by_token("places", "no") + "SELECT COUNT(*) FROM places;", "cannot get an OAuth token", "status 401", "invalid_client")
     with tempfile.NamedTemporaryFile("w") as file:
         file.write("no token")
         file.flush()
-        runner.fails(by_token("places", "", f"file://{file.name}") + "SELECT COUNT(*) FROM places;", "log in to", runner.broker.by_token)
+        runner.fails(by_token("places", "", f"file://{file.name}") + "SELECT COUNT(*) FROM places;", "authenticate to", runner.broker.by_token)
     runner.broker.create("renewed", partitions=1)
     Tokens.given.clear()
     made = "CREATE TABLE made (id BIGINT) WITH ('connector' = 'datagen', 'number-of-rows' = '100', 'rows-per-second' = '10', " \
@@ -407,11 +407,11 @@ def test_errors(runner):
     runner.fails(missing, "'nowhere'", "there is no such topic or partition")
     away = runner.table("places", properties__bootstrap__servers="127.0.0.1:1", properties__default__api__timeout__ms="500")
     runner.fails("SET 'restart-strategy.type' = 'none';" + away + "SELECT * FROM places;", "Kafka at 127.0.0.1:1", "Connection refused")
-    runner.fails(runner.table("places", scan__startup__mode=None) + "SELECT * FROM places;", "it is not known where to begin", "earliest-offset")
+    runner.fails(runner.table("places", scan__startup__mode=None) + "SELECT * FROM places;", "the start offset is undefined", "earliest-offset")
     runner.fails(runner.table("places", properties__fetch__min__bytes="1 KB") + "SELECT * FROM places;", "'fetch.min.bytes': '1 KB' is not a number")
     runner.broker.forget("places", 0, 2)
     gone = {"scan__startup__mode": "specific-offsets", "scan__startup__specific_offsets": "partition:0,offset:0;partition:1,offset:0"}
-    runner.fails(runner.table("places", **gone) + "SELECT id FROM places;", "offset 0 is not there any more", "the first one is 2")
+    runner.fails(runner.table("places", **gone) + "SELECT id FROM places;", "offset 0 is out of range", "the earliest offset is 2")
     runner.rows(runner.table("places", properties__auto__offset__reset="earliest", **gone) + "SELECT id FROM places;", ["1", "3", "4", "5"])
     runner.write("places", [(0, None, "{broken")])
     runner.fails(runner.table("places") + "SELECT * FROM places;", "partition 0 of topic 'places', offset 3", "{broken")
@@ -504,7 +504,7 @@ def test_recreated_topic(runner, directory):
             job.kill()
         log.seek(0)
         text = log.read()
-        check(text.count("topic 'anew' was deleted and made anew") >= 2, text)
+        check(text.count("topic 'anew' was deleted and recreated") >= 2, text)
 
 
 def test_kafka_to_postgres_example(runner, postgres):

@@ -218,8 +218,8 @@ def test_configuration_errors(runner):
         runner.fails(database.log(table, columns, APPEND | options) + "SELECT * FROM log;", *parts)
 
     fails({}, "there is no table shop.nowhere", table="nowhere")
-    fails({}, "has no column `w`; it has `id`, `v`", columns="w INT")
-    fails({}, "row with id = 1: column `v` of type INT: a does not fit", columns="id INT, v INT, PRIMARY KEY (id) NOT ENFORCED")
+    fails({}, "has no column `w`; its columns are `id`, `v`", columns="w INT")
+    fails({}, "row with id = 1: column `v` of type INT: cannot convert the value a", columns="id INT, v INT, PRIMARY KEY (id) NOT ENFORCED")
     fails({"password": "wrong"}, "Access denied")
     fails({"username": "reader"}, "GRANT SELECT, REPLICATION SLAVE, REPLICATION CLIENT")
     fails({"debezium.skipped.operations": "d"}, "debezium.skipped.operations")
@@ -229,11 +229,11 @@ def test_configuration_errors(runner):
     database.ask("SET GLOBAL binlog_format = ROW, GLOBAL binlog_row_image = FULL")
     place = database.here()
     database.ask("SET binlog_row_image = MINIMAL; UPDATE m SET v = 'b'")
-    fails(place, "whole rows of table shop.m", "binlog_row_image = FULL")
+    fails(place, "full row images of table shop.m", "binlog_row_image = FULL")
     place = database.here()
     database.ask("UPDATE m SET v = 'c'; ALTER TABLE m ADD w int FIRST")
-    fails(place, "other columns in the log", "behind the place where reading began")
-    fails(place | {"scan.startup.specific-offset.file": "bin.999999"}, "If that log was deleted")
+    fails(place, "differ from its known schema", "after the start position")
+    fails(place | {"scan.startup.specific-offset.file": "bin.999999"}, "If that binlog was purged")
 
 
 @contextlib.contextmanager
@@ -487,7 +487,7 @@ def test_failover(runner):
             second.start()
             job.start()
             if first.kind == "mysql":
-                wait_for(lambda: "Only with gtid_mode = ON" in said(job), "another server is not noticed")
+                wait_for(lambda: "requires gtid_mode = ON" in said(job), "another server is not noticed")
             else:
                 has(runner, job, "f", "1a,2b,3c")
     finally:

@@ -177,6 +177,6 @@ def test_corrupt_files(runner):
     pq.write_table(pa.table({"n": range(10_000)}), runner.path("cut.parquet"))
     with open(runner.path("cut.parquet"), "r+b") as file:
         file.truncate(20_000)
-    runner.fails(f"SELECT * FROM '{runner.path('cut.parquet')}';", "cut.parquet", "damaged or cut")
+    runner.fails(f"SELECT * FROM '{runner.path('cut.parquet')}';", "cut.parquet", "corrupt or truncated")
     pq.write_table(pa.table({"n": ["text"]}), runner.path("wrong"))
     runner.fails(runner.table("wrong", "n INT") + "SELECT * FROM wrong;", "wrong, column `n`", "INT")

@@ -171,12 +171,12 @@ def test_configuration_errors(runner):
     fails("there is no table public.nowhere", table="nowhere")
     key = "id BIGINT, v STRING, PRIMARY KEY (id) NOT ENFORCED"
     fails("Primary key must be present", changelog_mode="upsert")
-    fails("Give it a PRIMARY KEY", table="bare", columns="v STRING, PRIMARY KEY (v) NOT ENFORCED", changelog_mode="upsert")
+    fails("Add a PRIMARY KEY", table="bare", columns="v STRING, PRIMARY KEY (v) NOT ENFORCED", changelog_mode="upsert")
     fails("CREATE PUBLICATION \"mine\"", columns=key, changelog_mode="upsert", **{"debezium.publication.name": "mine", "debezium.publication.autocreate.mode": "disabled"})
-    fails("pgoutput, which every server has", decoding__plugin__name="wal2json")
+    fails("pgoutput, which is built into every server", decoding__plugin__name="wal2json")
     fails("debezium.snapshot.mode", **{"debezium.snapshot.mode": "never"})
     ask("SELECT pg_create_logical_replication_slot('other', 'test_decoding')")
-    fails("plug-in 'test_decoding'", columns=key, changelog_mode="upsert", slot__name="other")
+    fails("plugin 'test_decoding'", columns=key, changelog_mode="upsert", slot__name="other")
     ask("SELECT pg_drop_replication_slot('other')")
     ask("INSERT INTO plain VALUES (2, 'b'), (1, 'a')")
     metadata = "t STRING METADATA FROM 'table_name' VIRTUAL, d STRING METADATA FROM 'database_name' VIRTUAL, at TIMESTAMP_LTZ(3) METADATA FROM 'op_ts' VIRTUAL"
@@ -194,12 +194,12 @@ def test_slot_in_use_and_unreadable_tables(runner, directory):
     with_gross = log_table(runner.database, "taken_log", columns.replace("until", "gross DECIMAL(10, 2), until"), "taken", changelog_mode="upsert")
     runner.fails(with_gross + hole, "column `gross` of table public.taken is generated", "`gross AS (net * 1.19)`")
     of_log = log_table(runner.database, "taken_log", columns, "taken", changelog_mode="upsert")
-    runner.fails(of_log.replace("net DECIMAL", "nett DECIMAL") + hole, "has no column `nett`; it has `id`, `net`, `gross`, `until`")
+    runner.fails(of_log.replace("net DECIMAL", "nett DECIMAL") + hole, "has no column `nett`; its columns are `id`, `net`, `gross`, `until`")
     job = Job(runner.binary, KEYS.format(directory=directory) + of_log + hole, directory)
     try:
         job.start()
         wait_for(lambda: ask("SELECT COUNT(*) FROM pg_replication_slots WHERE slot_name = 'taken_log' AND active") == ["1"], "the log is not followed", job)
-        runner.fails(of_log + hole, "slot 'taken_log' is read by streamkeeper at 127.0.0.1", "'slot.name' of its own")
+        runner.fails(of_log + hole, "slot 'taken_log' is in use by streamkeeper at 127.0.0.1", "its own 'slot.name'")
         job.check()
     finally:
         job.kill()
@@ -250,7 +250,7 @@ def test_source_identity_is_verified(runner, directory):
         other.start()
         try:
             job.start()
-            ends_with(job, "another database cluster")
+            ends_with(job, "not the database cluster")
         finally:
             other.stop()
             shutil.rmtree(other_directory)
@@ -259,11 +259,11 @@ def test_source_identity_is_verified(runner, directory):
         ask("INSERT INTO known VALUES (3)")
         ask("SELECT pg_create_logical_replication_slot('known_log', 'pgoutput')")
         job.start()
-        ends_with(job, "or made anew there", "If no other job has the slot")
+        ends_with(job, "or recreated there", "If no other job uses the slot")
         ask("DROP TABLE known")
         ask("CREATE TABLE known (id bigint PRIMARY KEY)")
         job.start()
-        ends_with(job, "was dropped and made anew")
+        ends_with(job, "was dropped and recreated")
     finally:
         job.kill()
     ask("SELECT pg_drop_replication_slot('known_log')")

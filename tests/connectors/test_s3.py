@@ -143,7 +143,7 @@ def test_errors(runner):
     away = f"http://127.0.0.1:{free_port()}"
     runner.fails(table("t", "in") + "SELECT * FROM t;", f"{away} cannot be reached", **{"s3.endpoint": away})
     half = "SET 's3.secret-key' = ''; "
-    runner.fails(half + table("t", "in") + "SELECT * FROM t;", "belong together")
+    runner.fails(half + table("t", "in") + "SELECT * FROM t;", "must be set together")
     runner.fails("SET 's3.path.style.access' = 'yes';", "true, false")
 
 
@@ -334,7 +334,7 @@ def test_replaced_process_is_fenced(runner):
 
         def is_fenced():
             with open(told) as log:
-                return "another process has gone on with this run" in log.read()
+                return "another process has resumed this run" in log.read()
 
         end = time.monotonic() + 60
         while (latest()[0]["retained"] <= after["retained"] or not is_fenced()) and time.monotonic() < end:

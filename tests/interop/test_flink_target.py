@@ -104,7 +104,7 @@ def test_queries(runner):
     check(sorted(done.stdout.splitlines()) == ["a,4,2", "b,2.5,1", "customer,total,n"], done.stdout)
     done = runner.says("run", select, 0)
     check("+U[a, 4.00, 2]" in done.stdout.splitlines(), done.stdout)
-    done = runner.says("run", ORDERS + "SELECT id FROM orders ORDER BY amount DESC", 0, "Flink sorts in batch mode only")
+    done = runner.says("run", ORDERS + "SELECT id FROM orders ORDER BY amount DESC", 0, "Flink sorts only in batch mode")
     check(done.stdout.splitlines() == ["+I[3]", "+I[2]", "+I[1]"], done.stdout)
     values = "SELECT TO_TIMESTAMP_LTZ(0, 3) AS l, CAST(TO_TIMESTAMP_LTZ(0, 3) AS STRING) AS s, MAP['k', 1] AS m, CAST(NULL AS INT) AS n"
     done = runner.says("run", f"SET 'table.local-time-zone' = 'Asia/Tokyo'; {values}", 0, options=["--json"])
@@ -132,12 +132,12 @@ def test_errors(runner):
     done = runner.says("run", "SELECT 1;\nSELECT 2,\n  nope FROM (VALUES (1)) AS t (a)", 1, "<stdin>:3:3: Flink: Column 'nope' not found")
     check("+I[1]" in done.stdout, "what stands before an error is done")
     dropped = ENDLESS.replace("'rows", "'seed' = '1', 'number-of-rows' = '2', 'rows")
-    runner.says("run", f"{dropped} SELECT COUNT(*) FROM endless", 0, "the option 'seed' is left out", "+U[2]")
+    runner.says("run", f"{dropped} SELECT COUNT(*) FROM endless", 0, "the option 'seed' is omitted", "+U[2]")
     refused = "SELECT 1; SELECT CONFIG('a', 'b')"
     done = runner.says("run", refused, 2, "<stdin>:1:18: Flink has no function CONFIG")
     check(done.stdout == "", "nothing is submitted of a script that is refused")
     runner.says("run", "SELECT * FROM 'orders/1.csv'", 0, "+I[2, b, 2.5]")
-    runner.says("run", "SELECT * FROM 'header.csv'", 2, "Flink would take the header of a CSV file for a row")
+    runner.says("run", "SELECT * FROM 'header.csv'", 2, "Flink would read the header of a CSV file as a row")
 
 
 def test_interrupt(runner):
@@ -208,7 +208,7 @@ def test_compare(runner):
     check("DIFFERENT: 2 rows only here, 2 rows only in Flink, 0 equal" in done.stdout and "| Flink |" in done.stdout, done.stdout)
     runner.says("compare", ENDLESS.replace("'datagen'", "'datagen', 'fields.a.kind' = 'sequence', 'fields.a.start' = '1', 'fields.a.end' = '9'")
               + "SELECT SUM(a) FROM endless", 0, "1 row is equal")
-    runner.says("compare", ENDLESS + "SELECT a FROM endless", 2, "does not end")
+    runner.says("compare", ENDLESS + "SELECT a FROM endless", 2, "input is unbounded")
     runner.says("compare", "SELECT 1 / (a - a) FROM (VALUES (1)) AS t (a)", 3, "not compared")
     compile_udfs(runner.directory, "com.acme", f"{FLINK}/pyflink/lib")
     function = f"SET 'java.flink-jars' = '{FLINK}/pyflink'; CREATE FUNCTION weighted AS 'com.acme.Shop$Weighted' USING JAR 'com.acme.jar';"

@@ -153,7 +153,7 @@ def test_result_paging_and_cancellation(host):
         if session.ask("GET", f"{operation}/result/{token}")[1] != page:
             fail(f"page {token} is another one the second time")
     expect("each row once, though each page was fetched twice", found == list(range(1, 50_001)), True)
-    expect("a page that is over", session.ask("GET", f"{operation}/result/0"), has("400", "There is no page 0"))
+    expect("a page that is over", session.ask("GET", f"{operation}/result/0"), has("400", "Invalid page token 0"))
     host.becomes("a query that was read", page["jobID"], "FINISHED")
     session.rows(numbers("endless", 10**12, 200))
     limited = list(session.pages(session.begin("SELECT n FROM endless LIMIT 3")))
@@ -207,7 +207,7 @@ def test_run_and_compare(host):
     expect("run", command("operate", "run", "-e", written), has("Job has been submitted", "exit 0"))
     expect("what it has written", lines(f"{host.directory}/by-run"), ["1", "2", "3"])
     expect("run without a login", command(None, "run", "-e", "SELECT 1"), has("STREAMKEEPER_LOGIN", "exit 1"))
-    expect("run with too low a role", command("see", "run", "-e", "SELECT 1"), has("needs `operate`", "exit 1"))
+    expect("run with too low a role", command("see", "run", "-e", "SELECT 1"), has("requires `operate`", "exit 1"))
 
 
 def lines(directory):

@@ -6,7 +6,7 @@ from mutate import main
 MUTATIONS = [
     ("rows do not wait for the state of their keys", "mod.rs", "        if self.unread.is_some() {", "        if self.unread.is_some() && input > 9 {"),
     ("a checkpoint lacks what was not read yet", "mod.rs", "std::iter::from_fn(|| unread.take_next()).collect()", "Vec::from_iter(unread.take_next())"),
-    ("a key that a layer brings anew counts as gone", "held.rs", "self.used.forget_quietly(&mut self.state, &ids)", "Ok(self.state.forget(&ids))"),
+    ("a key that a layer brings anew counts as gone", "tiered.rs", "self.used.forget_quietly(&mut self.state, &ids)", "Ok(self.state.forget(&ids))"),
     ("a key that goes to disk counts as gone", "cold.rs", "1.0);\n            used.forget_quietly(state, &ids)?;", "1.0);\n            state.forget(&ids);"),
     ("a layer lacks the keys that are gone", "mod.rs", "held.used.gone_since(since);", "held.used.gone_since(since).take(0);"),
     ("a key is taken for another with its hash", "cold.rs", "shared.retain(|place| is_found(*place));", "shared.retain(|place| is_found(*place) && rows == 0);"),

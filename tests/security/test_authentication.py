@@ -307,7 +307,7 @@ class Access:
             file.write(b"\x30nonsense")
         time.sleep(0.3)
         expect_that("a broken key store ends the service", self.ask("/healthz")[0] == 200)
-        self.until("it is said", lambda: "the old ones count on" in self.read("err"))
+        self.until("it is said", lambda: "keeping the old ones" in self.read("err"))
         self.make_certificates()
         with open(f"{self.directory}/own.p12", "rb") as file:
             expect_that("the certificate is the same", file.read() != good)

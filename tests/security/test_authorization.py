@@ -154,7 +154,7 @@ class Rights:
         """Who has logged in is the author, whatever he says."""
         written = self.cluster.command("jm1", "administer", "config", "set", "shared/rules", '{"a": 2}', "--author", "eve")
         known = json.loads(self.cluster.command("jm0", "see", "config", "get", "shared/rules", "--json").stdout)
-        expect_that(f"the author is {known['author']}: {written.stderr}", known["author"] == "administer" and "has logged in" in written.stderr)
+        expect_that(f"the author is {known['author']}: {written.stderr}", known["author"] == "administer" and "the authenticated user" in written.stderr)
 
     def check_strangers(self):
         """What a client says of forwarding counts for nothing: neither is it refused for that, nor is another address written down."""

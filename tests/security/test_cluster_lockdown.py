@@ -247,8 +247,8 @@ def test_tls_mismatches_are_explained(binary, directory):
 
     try:
         start("keeper", "keeper", "--data-dir", "zk", "--client-port", str(port), "--listen", "127.0.0.1", keys=[])
-        fits = [([], tls("one"), "it speaks TLS", "without TLS"), (tls("one"), [], "it speaks without TLS", "it speaks TLS"),
-                (tls("one"), tls("other"), "authority", "authority")]
+        fits = [([], tls("one"), "the peer uses TLS", "does not use TLS"), (tls("one"), [], "but the peer does not", "the peer uses TLS"),
+                (tls("one"), tls("other"), " CA", " CA")]
         for number, (of_manager, of_worker, manager_says, worker_says) in enumerate(fits):
             start(f"jm{number}", "jobmanager", keys=[*common, *of_manager, f"high-availability.cluster-id=/c{number}", f"rest.port={free_port()}",
                                                      f"jobmanager.rpc.port={free_port()}"])
@@ -285,7 +285,7 @@ def check_files(cluster: Standalone) -> None:
     expect_that("there is no savepoint", taken)
     cluster.until("a table", lambda: os.path.isdir(f"{cluster.directory}/table") and os.listdir(f"{cluster.directory}/table"))
     told = cluster.read("err")
-    expect_that(f"nobody is told of an open directory: {told}", re.search(r"WARN.*chmod 700 \S*/open closes", told) is not None)
+    expect_that(f"nobody is told of an open directory: {told}", re.search(r"WARN.*chmod 700 \S*/open to prevent", told) is not None)
     expect_that("a directory that was there has another mode", mode(f"{cluster.directory}/open") == 0o755)
     cluster.end()
     own = [place for root in ("data", "savepoints", "open") for place, _, _ in os.walk(f"{cluster.directory}/{root}")]

@@ -376,7 +376,7 @@ def run_case(args, case, data, directory):
             for name in ("checkpoints", "out"):
                 shutil.rmtree(f"{directory}/{name}", ignore_errors=True)
     state = checkpoint_bytes(stored) // MIB
-    if "state has no room" not in log_of(directory):
+    if "state exceeds the memory limit" not in log_of(directory):
         raise Failure(f"{state} MiB of state did not spill; peak {running} MiB")
     sql = script(case, data, directory, rate if case.upserts else ROWS_PER_SECOND, "5s")
     restored = run(args, directory, sql, ["--parallelism", "2", "--from-checkpoint", stored.directory])

@@ -47,15 +47,15 @@ WITHOUT_RETRACT = "SELECT different(CAST(n AS STRING)) FROM (SELECT COUNT(*) AS 
 # What fails, and what is told.
 FAILURES = [
     ("SELECT fails(k) FROM sales", ["NumberFormatException", "Shop$Fails.eval"]),
-    ("SELECT fails('dies')", ["its Java process ended (exit status: 7)"]),
+    ("SELECT fails('dies')", ["its Java process exited (exit status: 7)"]),
     ("SELECT fails('grows')", ["OutOfMemoryError"]),
-    ("SET 'java.fn-execution.timeout' = '1 s'; SELECT fails('hangs')", ["took longer than 1 s for a batch"]),
+    ("SET 'java.fn-execution.timeout' = '1 s'; SELECT fails('hangs')", ["timed out after 1 s on one batch"]),
     ("SELECT tax(k) FROM sales", ["function `tax`", "Expected signatures are"]),
     ("SELECT k, best(v) FROM sales GROUP BY k", ["TABLE_AGGREGATE are not supported"]),
     ("CREATE FUNCTION f AS 'com.acme.Nothing'; SELECT f(1)", ["there is no class com.acme.Nothing", ".jar"]),
     ("ADD JAR 'nothing.jar'", ["cannot read the jar"]),
     ("SET 'java.executable' = '/no/java'; SELECT shout('a')", ["cannot start Java with `/no/java`", "need a JRE"]),
-    ("SET 'java.flink-jars' = '.'; SELECT shout('a')", ["has flink-table-runtime"]),
+    ("SET 'java.flink-jars' = '.'; SELECT shout('a')", ["contains flink-table-runtime"]),
 ]
 END = "SELECT '--'"
 

@@ -151,7 +151,7 @@ def test_chat_embeddings_and_ordering(directory):
 def test_retries_and_errors():
     gives(model() + of("busy", "a"), ["busy, BUSY", "a, A"])
     check(Model.asked == {"busy": 4, "a": 1}, Model.asked)
-    for text, told, times in [("down", "asked 3 times", 3), ("wrong", "too long", 1), ("poor", "insufficient_quota", 1), ("empty", "no result", 1)]:
+    for text, told, times in [("down", "after 3 attempts", 3), ("wrong", "too long", 1), ("poor", "insufficient_quota", 1), ("empty", "no result", 1)]:
         fails(model(retry_num=2) + of(text), "model `m`", told)
         check(Model.asked[text] == times, Model.asked)
     fails(model(error_handling_strategy="failover") + of("busy"), "429")

@@ -31,8 +31,8 @@ QUERIES = [
 # What fails, and what is told.
 FAILURES = [
     ("SELECT divides(a) FROM (VALUES (1), (2)) AS t (a)", ["ZeroDivisionError", "in divides"]),
-    ("SELECT dies(a) FROM (VALUES (1)) AS t (a)", ["its Python process ended (signal: 9"]),
-    ("SELECT hangs(a) FROM (VALUES (1)) AS t (a)", ["took longer than 1 s for a batch"]),
+    ("SELECT dies(a) FROM (VALUES (1)) AS t (a)", ["its Python process exited (signal: 9"]),
+    ("SELECT hangs(a) FROM (VALUES (1)) AS t (a)", ["timed out after 1 s on one batch"]),
     ("SELECT typed(a) FROM (VALUES ('x')) AS t (a)", ["it takes (BIGINT)"]),
 ]
 

@@ -163,7 +163,7 @@ def test_spilled_state_survives_kills(request, parameters, directory, storage):
         missing, extra = expected - actual, actual - expected
         some = [*list(missing)[:3], *list(extra)[:3]]
         fail(f"{missing.total()} rows missing, {extra.total()} too many, such as {some}")
-    if "state has no room" not in log_of(wild):
+    if "state exceeds the memory limit" not in log_of(wild):
         fail("no state went to disk")
     if not layers:
         fail("no checkpoint was written in layers")

@@ -1,4 +1,4 @@
-//! `streamkeeper bench keeper`: the keeper and another ZooKeeper server, measured in one run.
+//! `streamkeeper bench keeper`: benchmarks the built-in ZooKeeper server against another one in the same run.
 
 use std::path::PathBuf;
 
@@ -55,19 +55,19 @@ pub(crate) struct KeeperBenchArgs {
 
 fn case(name: &str) -> Result<Case, String> {
     Case::from_name(name)
-        .ok_or_else(|| format!("there is no such case; there are {}", Case::ALL.map(Case::name).join(", ")))
+        .ok_or_else(|| format!("unknown case; the cases are {}", Case::ALL.map(Case::name).join(", ")))
 }
 
 pub(crate) fn run(args: &KeeperBenchArgs) -> Result<(), Failure> {
     let positive = |numbers: &[u16]| numbers.iter().all(|number| *number > 0);
     if !positive(&args.connections) || !positive(&args.depth) {
-        return Err(Failure::usage("--connections and --depth are at least 1"));
+        return Err(Failure::usage("--connections and --depth must be at least 1"));
     }
     if !(args.seconds > 0.0 && args.seconds.is_finite()) {
-        return Err(Failure::usage("--seconds is above 0"));
+        return Err(Failure::usage("--seconds must be greater than 0"));
     }
     if args.port == 0 || args.port == u16::MAX {
-        return Err(Failure::usage("--port is between 1 and 65534"));
+        return Err(Failure::usage("--port must be between 1 and 65534"));
     }
     let server = match &args.server {
         Some(command) => command.clone(),

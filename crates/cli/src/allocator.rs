@@ -1,6 +1,7 @@
-//! The allocator, and how long it keeps what was freed.
+//! The global allocator (mimalloc), and its purge delay.
 //!
-//! mimalloc keeps it for a second, which saves page faults. State that goes to disk frees hundreds of MiB in that time, which would come on top of its limit.
+//! By default mimalloc retains freed memory for a second, which saves page faults. Spilling state frees
+//! hundreds of MiB in that time, which would add to the memory limit.
 
 use std::ffi::{c_int, c_long};
 
@@ -9,7 +10,7 @@ use streamkeeper_dataflow::spill::memory::when_scarce;
 /// `mi_option_purge_delay` of mimalloc.h.
 const PURGE_DELAY: c_int = 15;
 
-/// Long enough for the next batch to get the memory of the last.
+/// The purge delay when memory is scarce: long enough for the next batch to reuse the previous one's memory.
 const SCARCE_DELAY_MS: c_long = 50;
 
 // SAFETY: these are the signatures of mimalloc.h. Both check the number of the option, and read or write one word of a static table.

@@ -21,7 +21,7 @@ pub fn load_configuration_into(mut config: Config, pairs: &[String]) -> Result<C
     for entry in pairs {
         let (key, value) = entry
             .split_once('=')
-            .ok_or_else(|| Failure::usage(format!("--set {entry}: write it as --set key=value")))?;
+            .ok_or_else(|| Failure::usage(format!("--set {entry}: expected --set key=value")))?;
         set(&mut config, key.trim(), value.trim())?;
     }
     streamkeeper_files::settings::configure(config.entries());

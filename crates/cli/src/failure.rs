@@ -4,7 +4,7 @@ use streamkeeper_node::live_config;
 
 use crate::commands::config;
 
-/// Why the command did not do what it was asked.
+/// A command's error message and exit code.
 #[derive(Debug)]
 pub struct Failure {
     /// For standard error.

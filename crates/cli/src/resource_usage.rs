@@ -1,4 +1,5 @@
-//! What a process has used, from Linux's /proc; this one zero elsewhere, others nothing.
+//! Reads a process's resource usage from Linux's /proc. On other systems, this process reports zero, and
+//! other processes nothing.
 
 /// CPU time of all threads and peak memory.
 #[derive(Debug, Clone, Copy, Default)]

@@ -1,6 +1,8 @@
-//! How all commands ask JobManagers: with TLS and a login, as the configuration and the environment say.
+//! The HTTP client that all commands use for JobManagers, with TLS and credentials from the configuration and
+//! the environment.
 //!
-//! Invariant: no argument holds a password, which others on this machine could see; the configuration names a variable or a file.
+//! Invariant: no command-line argument contains a password, which other users of the machine could see. The
+//! configuration names an environment variable or a file instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,22 +18,23 @@ use streamkeeper_net::proxy::Proxy;
 
 use crate::Failure;
 
-/// Holds `user:password` or a token, unless the configuration says where that is.
+/// The environment variable with `user:password` or a token, unless the configuration names another location.
 const LOGIN_ENV: &str = "STREAMKEEPER_LOGIN";
 
-/// More headers for each request, as `name:value`, one a line: Flink's command line has it.
+/// The environment variable with extra request headers, one `name:value` per line, as in Flink's CLI.
 const HEADERS_ENV: &str = "FLINK_REST_CLIENT_HEADERS";
 
-/// What to do about an answer that asks who one is.
-pub const HINT: &str = "put user:password, or a token, into $STREAMKEEPER_LOGIN, or name a file with it: security.rest.login: file:PATH";
+/// The remedy for a response that requires authentication.
+pub const HINT: &str = "put user:password, or a token, into $STREAMKEEPER_LOGIN, or into a file named by \
+ security.rest.login: file:PATH";
 
-/// How long a connection may take.
+/// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a request is sent on: a JobManager that does not lead may name the one that does, and a proxy the address with TLS.
+/// Maximum number of redirects. A standby may redirect to the leader, and a proxy to the HTTPS address.
 const MAX_REDIRECTS: usize = 5;
 
-/// A way to JobManagers.
+/// An HTTP client for JobManagers.
 #[derive(Clone)]
 pub struct Rest {
     client: Client,
@@ -54,7 +57,8 @@ impl Rest {
         let tls: Tls = if is_secure {
             let settings = cluster.rest_certificates();
             let tls = streamkeeper_tls::client(streamkeeper_cluster::rest::names(&settings), &settings);
-            let tls = tls.map_err(|error| Failure::usage(format!("TLS with the REST API: {error}")))?;
+            let tls = tls
+                .map_err(|error| Failure::usage(format!("cannot configure TLS for the REST API: {error}")))?;
             Arc::new(move || Ok(tls.clone()))
         } else {
             trusting(None)
@@ -84,7 +88,8 @@ impl Rest {
         let body = body.map(Value::to_string).unwrap_or_default();
         for _ in 0..MAX_REDIRECTS {
             let request = Request::builder().method(method).uri(&url).body(Body::from(body.clone()));
-            let mut request = request.map_err(|_| Unanswered::wrong(format!("`{url}` is no URL")))?;
+            let mut request =
+                request.map_err(|_| Unanswered::wrong(format!("`{url}` is not a valid URL")))?;
             *request.headers_mut() = headers.clone();
             let answer = self.client.ask(request)?;
             match there(&url, method, &answer) {
@@ -94,7 +99,7 @@ impl Rest {
             // It is for the one that was named.
             headers.remove(AUTHORIZATION);
         }
-        Err(Unanswered::wrong(format!("one names the other as the place of {path}")))
+        Err(Unanswered::wrong(format!("too many redirects for {path}")))
     }
 
     /// Where this path is at a JobManager.
@@ -136,8 +141,11 @@ fn headers(cluster: &ClusterConfig) -> Result<HeaderMap, Failure> {
     };
     if let Some(login) = login {
         let value = HeaderValue::from_str(login.header());
-        let mut value = value
-            .map_err(|_| Failure::usage(format!("{LOGIN}: it has characters that no header can have")))?;
+        let mut value = value.map_err(|_| {
+            Failure::usage(format!(
+                "{LOGIN}: the credentials contain characters that are not allowed in an HTTP header"
+            ))
+        })?;
         value.set_sensitive(true);
         headers.retain(|(name, _)| *name != AUTHORIZATION);
         headers.push((AUTHORIZATION, value));
@@ -151,7 +159,7 @@ fn parse_headers(text: &str) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let lines = text.split(['\n', '\r']).enumerate().filter(|(_, line)| !line.trim().is_empty());
     let header = |(at, line): (usize, &str)| {
         // What stands there may be a secret.
-        let wrong = || format!("${HEADERS_ENV}: line {} is no header: write it as name:value", at + 1);
+        let wrong = || format!("${HEADERS_ENV}: line {} is not a valid header: expected name:value", at + 1);
         let (name, value) = line.split_once(':').ok_or_else(wrong)?;
         let name = name.trim().parse::<HeaderName>().map_err(|_| wrong())?;
         let mut value = value.trim().parse::<HeaderValue>().map_err(|_| wrong())?;

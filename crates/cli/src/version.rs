@@ -1,8 +1,8 @@
-//! What `streamkeeper --version` says: version, commit and target.
+//! The text of `streamkeeper --version`: version, commit and target.
 
 use std::sync::LazyLock;
 
-/// Set by `dist/build`. A build from a checkout does not say it: it would be made anew with each commit.
+/// The commit, set by `dist/build`. A build from a checkout omits it, to avoid a rebuild after every commit.
 const COMMIT: Option<&str> = option_env!("STREAMKEEPER_COMMIT");
 
 static TEXT: LazyLock<String> = LazyLock::new(|| {

@@ -1,5 +1,5 @@
-//! A few looks at a ZooKeeper server, for those who measure or diagnose: its
-//! four-letter words and its latencies. What is created is ephemeral and removed again.
+//! Probes a ZooKeeper server for benchmarks and diagnostics: four-letter words and request latencies. The
+//! znodes that it creates are ephemeral, and are deleted afterwards.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use streamkeeper_zk_client::acl::OPEN_ACL_UNSAFE;
 use streamkeeper_zk_client::client::{Client, Create, Error, Options, Security, Tls};
 
-/// How long a server may take for each answer.
+/// Timeout of each request.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How many requests a latency is taken from.
+/// Number of requests from which a latency is measured.
 pub const SAMPLES: usize = 20;
 
-/// What [`write_latencies`] writes.
+/// The data that [`write_latencies`] writes.
 const PAYLOAD: [u8; 16] = [b'x'; 16];
 
 /// A session at one of the servers, which is not kept longer than this needs.

@@ -1,9 +1,9 @@
-//! Compiled programs as jobs of a cluster: Flink's application mode.
+//! Runs compiled programs as cluster jobs: Flink's application mode.
 //!
-//! The program is started on each machine, with the process that it is to be as its first argument: `jobmanager`, `taskmanager` or
-//! `standalone`. Everything else is the same everywhere. Its `main` describes the job up to `execute`, which then becomes that
-//! process: the JobManagers submit the job, under an id that follows from cluster, program and arguments, and all processes take their
-//! tasks from the graph that they have described themselves.
+//! The program is started on each machine, with its role as the first argument: `jobmanager`, `taskmanager`
+//! or `standalone`. All other arguments are the same everywhere. Its `main` builds the job, and `execute`
+//! then turns the process into that role. The JobManagers submit the job under an id derived from the
+//! cluster, the program and its arguments. Every process takes its tasks from the graph that it built itself.
 
 #[cfg(feature = "cluster")]
 mod ending;
@@ -15,7 +15,7 @@ use streamkeeper_datastream::{Error, StreamExecutionEnvironment};
 
 const USAGE: &str = "[jobmanager | taskmanager | standalone [--data-dir DIR] [--zookeeper-port PORT]]";
 
-/// The environment that a program's arguments ask for.
+/// Creates an execution environment from a program's command-line arguments.
 pub trait FromArgs: Sized {
     /// An environment configured by `streamkeeper.yaml` (or the file that `$STREAMKEEPER_CONF` names), then by the program's
     /// arguments: `--parallelism N`, `--set KEY=VALUE`, `--from-checkpoint PATH`, `--allow-non-restored-state`. If the first one is
@@ -50,7 +50,7 @@ impl FromArgs for StreamExecutionEnvironment {
             return process::environment(arguments);
             #[cfg(not(feature = "cluster"))]
             return Err(Error::Configuration(format!(
-                "this program cannot be `{}`: build it with the feature `cluster` of streamkeeper",
+                "this program cannot run as `{}`: build it with streamkeeper's `cluster` feature",
                 arguments[0]
             )));
         }

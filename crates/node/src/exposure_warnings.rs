@@ -1,4 +1,5 @@
-//! What is to be said of ports that other machines reach, by the process that opens them: in its log, and to whoever asks it.
+//! Warnings about unprotected ports that other machines can reach. The process that opens a port logs the
+//! warning, and reports it on request.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -26,12 +27,13 @@ pub(crate) fn rest(address: SocketAddr, has_tls: bool, has_login: bool) -> Optio
     }
     Some(match has_login {
         false => format!(
-            "The REST API listens on {address} without a login: whoever reaches it can run jobs, with this process's rights. \
-             docs/cluster.md (Security) sets a login up."
+            "The REST API listens on {address} without authentication: anyone who can reach it can \
+             run jobs with this process's privileges. See docs/cluster.md (Security) to set up \
+             authentication."
         ),
         true => format!(
-            "The REST API listens on {address} without TLS: whoever is on the way can read passwords. docs/cluster.md (Security) \
-             sets TLS up."
+            "The REST API listens on {address} without TLS: anyone on the network path can read \
+             passwords. See docs/cluster.md (Security) to set up TLS."
         ),
     })
 }
@@ -43,11 +45,11 @@ pub(crate) fn between_processes(port: Port, host: &str, has_tls: bool) -> Option
     }
     let (what, danger) = match port {
         Port::Rpc => (
-            "The JobManager's port for TaskManagers",
-            "whoever reaches it gets the jobs, with their passwords",
+            "The JobManager's RPC port",
+            "anyone who can reach it can obtain the jobs, including their passwords",
         ),
         Port::Exchange => {
-            ("The TaskManager's port for others", "whoever reaches it can read and send the rows of jobs")
+            ("The TaskManager's data port", "anyone who can reach it can read and inject the rows of jobs")
         }
     };
     Some(format!(
@@ -59,13 +61,14 @@ pub(crate) fn between_processes(port: Port, host: &str, has_tls: bool) -> Option
 pub(crate) fn znodes(quorum: &str, is_open: bool) -> Option<String> {
     is_open.then(|| {
         format!(
-            "There are users, but whoever reaches ZooKeeper at {quorum} needs no login to read and change what the cluster keeps there, jobs included. \
-             Set {ZOOKEEPER_ACL}: creator, and {ZOOKEEPER_DIGEST} (docs/cluster.md, Security)."
+            "Users are configured, but anyone who can reach ZooKeeper at {quorum} can read and \
+             change the cluster's znodes, including its jobs, without authentication. Set \
+             {ZOOKEEPER_ACL}: creator, and {ZOOKEEPER_DIGEST} (docs/cluster.md, Security)."
         )
     })
 }
 
-/// Ports between processes.
+/// A port for communication between the cluster's processes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Port {
     /// `jobmanager.rpc.port`.
@@ -86,7 +89,8 @@ pub(crate) fn directories(all: &[&Path]) -> Option<String> {
     (!names.is_empty()).then(|| {
         let names = names.join(" ");
         format!(
-            "Other users of this machine can look into what the process keeps: chmod 700 {names} closes it."
+            "Other users of this machine can read this process's data: run chmod 700 {names} to \
+             prevent that."
         )
     })
 }
@@ -95,8 +99,9 @@ pub(crate) fn directories(all: &[&Path]) -> Option<String> {
 pub(crate) fn keepers(host: &str, has_secret: bool) -> Option<String> {
     (!has_secret && !is_for_itself(host)).then(|| {
         format!(
-            "The keeper listens on {host}, and takes anybody: other hosts can join, and change what the cluster keeps in ZooKeeper. Set \
-             {HOSTS_SECRET} to a file with the same secret on all hosts (docs/cluster.md, Three hosts)."
+            "The keeper listens on {host} without authentication: other hosts can join the ensemble, \
+             and change the cluster's znodes. Set {HOSTS_SECRET} to a file with the same secret on \
+             all hosts (docs/cluster.md, Three hosts)."
         )
     })
 }
@@ -113,7 +118,9 @@ mod tests {
         assert_eq!(told("127.0.0.1:8081", false, false), None);
         assert_eq!(told("[::1]:8081", false, false), None);
         assert_eq!(told("0.0.0.0:8081", true, true), None);
-        assert!(told("0.0.0.0:8081", true, false).is_some_and(|told| told.contains("without a login")));
+        assert!(
+            told("0.0.0.0:8081", true, false).is_some_and(|told| told.contains("without authentication"))
+        );
         assert!(told("10.0.0.1:8081", false, true).is_some_and(|told| told.contains("without TLS")));
         for port in [Port::Rpc, Port::Exchange] {
             assert!(
@@ -134,7 +141,7 @@ mod tests {
     fn directories_are_named_once() {
         let usr = Path::new("/usr");
         assert_eq!(directories(&[Path::new("/usr/bin"), usr, Path::new("/none")]), directories(&[usr]));
-        assert!(directories(&[usr]).is_some_and(|told| told.contains("chmod 700 /usr closes")));
+        assert!(directories(&[usr]).is_some_and(|told| told.contains("chmod 700 /usr to prevent")));
         let own = tempfile::tempdir().expect("a directory");
         let closed = own.path().join("closed");
         streamkeeper_files::private::create_dir_all(&closed).expect("made");

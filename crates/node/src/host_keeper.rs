@@ -1,7 +1,9 @@
-//! The keeper of one of several hosts: one of an ensemble, which a new host joins by itself.
+//! The embedded ZooKeeper server (keeper) of one host in a `--hosts` cluster. The servers form an ensemble,
+//! which a new host joins automatically.
 //!
-//! Who belongs to the ensemble is in `zoo.cfg` in the keeper's directory. At first these are the hosts of the command line. When one joins
-//! later, all keepers write down the new members, and the files count.
+//! The membership is stored in `zoo.cfg` in the keeper's directory. Initially it is the host list from the
+//! command line. When a host joins later, every keeper stores the new membership, and the files take
+//! precedence.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -18,10 +20,10 @@ use crate::hosts::Hosts;
 use crate::roles::Error;
 use crate::znode_acls::secret;
 
-/// How often a new host asks to join, until it has.
+/// Delay between a new host's attempts to join the ensemble.
 const JOIN_AGAIN: Duration = Duration::from_secs(2);
 
-/// A keeper, which joins the others as long as this lives.
+/// A keeper that keeps trying to join the ensemble until this is dropped.
 pub(crate) struct HostKeeper {
     pub(crate) keeper: Keeper,
     pub(crate) joins: Arc<()>,
@@ -36,7 +38,7 @@ pub(crate) fn administrator() -> Result<(String, (String, String)), Error> {
     Ok((login, ("DigestAuthenticationProvider.superDigest".to_owned(), digest)))
 }
 
-/// How the keepers of several hosts know each other.
+/// The shared secret and TLS settings with which the hosts' keepers authenticate each other.
 pub(crate) struct Guard {
     /// What all hosts have, and strangers do not.
     pub(crate) secret: Plain,
@@ -117,8 +119,8 @@ fn number(directory: &Path, id: usize) -> Result<(), Error> {
     match std::fs::read_to_string(&path) {
         Ok(text) if text.trim() == id.to_string() => Ok(()),
         Ok(text) => Err(Error::Configuration(format!(
-            "--hosts: this host is number {id} of them, and {} says {}: give all hosts the same list, in the same order as before, and new \
-             ones at its end",
+            "--hosts: this host is number {id} in the list, but {} says {}: give all hosts the same \
+             list, in the same order as before, with new hosts at the end",
             path.display(),
             text.trim()
         ))),
@@ -154,9 +156,9 @@ fn join(alive: &Weak<()>, keeper: &str, login: &str, name: &str, own: &str) {
     while alive.upgrade().is_some() {
         match is_member(keeper, login, name, own) {
             Ok(true) => return,
-            Ok(false) => tracing::info!("{name}={own} has joined the other hosts' keepers"),
+            Ok(false) => tracing::info!("{name}={own} has joined the ensemble"),
             // There may be no quorum yet, or another change under way.
-            Err(error) => tracing::debug!(%error, "cannot join the other hosts' keepers yet"),
+            Err(error) => tracing::debug!(%error, "cannot join the ensemble yet"),
         }
         std::thread::sleep(JOIN_AGAIN);
     }

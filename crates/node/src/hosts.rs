@@ -1,7 +1,7 @@
-//! The hosts of a cluster that is started with one command on each of them.
+//! The `--hosts` list of a cluster that is started with the same command on each host.
 //!
-//! All get the same list. A host's place in it is its number in the ensemble of their keepers, so there is nothing else to agree on. A host
-//! finds itself by the one address that is its own.
+//! Every host gets the same list. A host's position in it is its server id in the ZooKeeper ensemble, so
+//! nothing else needs to be agreed on. A host identifies itself by the one address in the list that is local.
 
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
@@ -10,11 +10,11 @@ use streamkeeper_dataflow::config::Config;
 use crate::exposure_warnings::is_for_itself;
 use crate::roles::Error;
 
-/// Ports on which the keepers talk to each other: ZooKeeper's.
+/// ZooKeeper's default port for communication between the ensemble's servers.
 const QUORUM_PORT: u16 = 2888;
 const ELECTION_PORT: u16 = 3888;
 
-/// See the module's page.
+/// The hosts of a cluster, and this host's position among them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hosts {
     names: Vec<String>,
@@ -32,16 +32,17 @@ impl Hosts {
             names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
         let wrong = |problem: String| Error::Configuration(format!("--hosts {}: {problem}", names.join(",")));
         if let Some((at, name)) = names.iter().enumerate().find(|(at, name)| names[..*at].contains(name)) {
-            return Err(wrong(format!("{name} is there twice, as host {}", at + 1)));
+            return Err(wrong(format!("{name} is listed twice, also as host {}", at + 1)));
         }
         if names.len() < 2 {
             return Err(wrong(
-                "name all hosts of the cluster, this one included; without --hosts it stands alone".into(),
+                "list all hosts of the cluster, including this one; omit --hosts to run on a single host"
+                    .into(),
             ));
         }
         if let Some(own) = own {
             let place = names.iter().position(|name| name == own);
-            let own = place.ok_or_else(|| wrong(format!("--host {own} is none of them")))?;
+            let own = place.ok_or_else(|| wrong(format!("--host {own} is not in the list")))?;
             return Ok(Self { names, own });
         }
         let mut local = Vec::new();
@@ -54,10 +55,12 @@ impl Hosts {
         match local[..] {
             [own] => Ok(Self { names, own }),
             [] => Err(wrong(
-                "none of them is this host: name it as the others reach it, or say with --host which one it is".into(),
+                "this host is not in the list: add it under the name that the others use, or \
+                 identify it with --host"
+                    .into(),
             )),
             [one, other, ..] => Err(wrong(format!(
-                "{} and {} are both this host: say with --host which one it is",
+                "{} and {} both refer to this host: choose one with --host",
                 names[one], names[other]
             ))),
         }
@@ -157,11 +160,11 @@ mod tests {
     #[test]
     fn who_cannot_find_itself_says_why() {
         for (names, own, wanted) in [
-            ("127.0.0.1,127.0.0.2", None, "127.0.0.1 and 127.0.0.2 are both this host"),
-            ("203.0.113.1,203.0.113.2", None, "none of them is this host"),
-            ("127.0.0.1", None, "name all hosts of the cluster"),
-            ("127.0.0.1,b,127.0.0.1", None, "127.0.0.1 is there twice, as host 3"),
-            ("127.0.0.1,127.0.0.2", Some("127.0.0.3"), "--host 127.0.0.3 is none of them"),
+            ("127.0.0.1,127.0.0.2", None, "127.0.0.1 and 127.0.0.2 both refer to this host"),
+            ("203.0.113.1,203.0.113.2", None, "this host is not in the list"),
+            ("127.0.0.1", None, "list all hosts of the cluster"),
+            ("127.0.0.1,b,127.0.0.1", None, "127.0.0.1 is listed twice, also as host 3"),
+            ("127.0.0.1,127.0.0.2", Some("127.0.0.3"), "--host 127.0.0.3 is not in the list"),
         ] {
             let told = hosts(names, own).unwrap_err();
             assert!(told.contains(wanted), "{told}");

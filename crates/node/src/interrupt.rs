@@ -1,7 +1,9 @@
-//! SIGINT and SIGTERM in a process that runs jobs itself: they are cancelled first, so that no open transaction, upload or hidden file is left
-//! for others to wait for. A second signal ends the process at once.
+//! Handles SIGINT and SIGTERM in a process that runs jobs locally. The jobs are cancelled first, so that no
+//! open transaction, upload or hidden file is left to block others. A second signal terminates the process
+//! immediately.
 //!
-//! Invariant: the process ends as the signal would have ended it, since shells and service managers tell that from a failure.
+//! Invariant: the process finally terminates by the signal, because shells and service managers distinguish
+//! that from a failure.
 
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::{Duration, Instant};
@@ -11,20 +13,23 @@ use streamkeeper_dataflow::job::running::{before_jobs, cancel_all};
 
 use crate::signals;
 
-/// How long jobs may take to end.
+/// How long jobs may take to stop.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long the program may take to end by itself once they have, to say what it has to say.
+/// How long the program may take to print its last output and exit, once the jobs have stopped.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 
-/// The signal that has come; 0: none has.
+/// The signal that was received, or 0 if none.
 static INTERRUPTED: AtomicI32 = AtomicI32::new(0);
 
 /// Has signals cancel the jobs of this process from its first job on. A handler that the program has set itself stays.
 pub fn cancel_jobs_on_signal() {
     before_jobs(|| {
         if let Err(error) = signals::on_end_if_unseen(on_signal) {
-            tracing::warn!("jobs are not cancelled when this process is told to end: {error}");
+            tracing::warn!(
+                "cannot install signal handlers, so jobs will not be cancelled when this process is \
+             terminated: {error}"
+            );
         }
     });
 }
@@ -56,7 +61,7 @@ pub fn when_stdin_closes() -> std::io::Result<()> {
 fn end(signal: i32) {
     // It does not return, unless the system refuses.
     let refused = emulate_default_handler(signal);
-    tracing::debug!(?refused, "the signal does not end the process");
+    tracing::debug!(?refused, "the signal did not terminate the process");
     std::process::exit(128 + signal);
 }
 

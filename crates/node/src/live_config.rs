@@ -1,7 +1,8 @@
-//! Between ZooKeeper's documents and a job: connects, reads what the job begins with, and passes on what changes.
+//! Feeds configuration documents from ZooKeeper to a job: connects, loads the initial values, and forwards
+//! changes.
 //!
-//! A program has its documents from there by one call; `streamkeeper.yaml` or `--set` says where ZooKeeper is, in
-//! `high-availability.zookeeper.quorum`:
+//! A program enables this with one call. `high-availability.zookeeper.quorum`, in `streamkeeper.yaml` or from
+//! `--set`, locates ZooKeeper:
 //!
 //! ```no_run
 //! # use streamkeeper_datastream::{Error, StreamExecutionEnvironment};
@@ -11,7 +12,8 @@
 //! # Ok::<(), Error>(())
 //! ```
 //!
-//! Invariant: a job is given documents by the names under which it addresses them, and nothing when its own have not changed.
+//! Invariant: a job receives documents under the names by which it refers to them, and no update unless one
+//! of its own documents has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
@@ -29,12 +31,13 @@ use streamkeeper_dataflow::live_config::{ConfigDocument, ConfigSnapshot};
 use streamkeeper_datastream::{ConfigSource, Follow};
 use streamkeeper_zookeeper::{ZooKeeper, block_on};
 
-/// Why documents cannot be had.
+/// Why configuration documents could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration names no ZooKeeper.
     #[error(
-        "no ZooKeeper is given: set {ZOOKEEPER_QUORUM} to host:port,host:port, in streamkeeper.yaml or by --set"
+        "no ZooKeeper is configured: set {ZOOKEEPER_QUORUM} to host:port,host:port, in \
+         streamkeeper.yaml or with --set"
     )]
     NoZooKeeper,
     /// How to log in to ZooKeeper is not known.
@@ -47,7 +50,7 @@ pub enum Error {
     #[error("{0}")]
     TooLarge(String),
     /// The system has no thread for it.
-    #[error("cannot start a thread to follow the configuration: {0}")]
+    #[error("cannot start a thread to watch the configuration: {0}")]
     Thread(#[source] std::io::Error),
 }
 
@@ -62,8 +65,10 @@ impl From<Error> for PlanError {
     }
 }
 
-/// Documents in the ZooKeeper that the environment's configuration names, written by `streamkeeper config`. Of a job,
-/// the document `job` is its own, `cluster` the cluster's, any other is a shared one.
+/// A configuration source that reads the documents that `streamkeeper config` writes, from the ZooKeeper in
+/// the environment's configuration.
+///
+/// The document `job` is the job's own, `cluster` is the cluster's, and any other name is a shared document.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ZooKeeperConfig;
 
@@ -80,7 +85,7 @@ impl ConfigSource for ZooKeeperConfig {
     }
 }
 
-/// How long to wait for the end of a session.
+/// How long to wait for the ZooKeeper session to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The documents of the cluster that the configuration names.
@@ -97,7 +102,7 @@ pub fn connect(config: &Config) -> Result<ConfigStore, Error> {
     Ok(ConfigStore::new(zookeeper, layout))
 }
 
-/// The documents of one job.
+/// The configuration documents of one job.
 pub struct LiveConfig {
     zookeeper: ZooKeeper,
     watcher: Watcher,
@@ -158,7 +163,7 @@ impl LiveConfig {
                     )) => return,
                     Err(error) => {
                         tracing::error!(
-                            "the configuration is not followed any more, and stays as it is: {error}"
+                            "stopped watching the configuration, which keeps its current values: {error}"
                         );
                         return;
                     }
@@ -176,7 +181,7 @@ impl LiveConfig {
                 }
                 let given = job.reconfigure(Arc::new(snapshot(&watcher, &names))).map_err(|e| e.to_string());
                 if let Err(error) = &given {
-                    tracing::warn!("a change of the configuration is ignored: {error}");
+                    tracing::warn!("ignoring a configuration change: {error}");
                 }
                 for (scope, _) in changed {
                     let revision = watcher.in_force().find(|(of, _)| *of == scope).map(|(_, d)| d.revision);
@@ -191,7 +196,7 @@ impl LiveConfig {
     }
 }
 
-/// Changes are passed on while this lives.
+/// Forwards configuration changes until it is dropped.
 pub struct Following(ZooKeeper);
 
 impl Drop for Following {

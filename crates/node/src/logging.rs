@@ -1,8 +1,9 @@
-//! What a server logs: lines on standard error, and in a file once there is one.
+//! Server logging: to standard error, and to a file once one is configured.
 //!
-//! A line is text (`TIME LEVEL TARGET: message field=value …`), or a JSON object if `env.log.format` says so. Fields of the spans that an
-//! event is in are the line's: what a task logs has `job`, `operator`, `subtask` and `attempt`. Invariant: each field is there once, the
-//! event's own before its spans'; a line is one line, whatever is in it, and quotes no secret of a user's text.
+//! A line is plain text (`TIME LEVEL TARGET: message field=value …`), or a JSON object if `env.log.format`
+//! selects that. A line includes the fields of its event's spans, so a task's lines have `job`, `operator`,
+//! `subtask` and `attempt`. Invariant: each field appears once, and the event's own fields come before those
+//! of its spans. An event is always a single line, and never quotes a secret from user text.
 
 use std::fmt::{self, Write as _};
 use std::io::Write as _;
@@ -21,10 +22,10 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-/// A line is no longer, in bytes; what is, is cut.
+/// Lines are truncated to this length.
 const MAX_LINE_BYTES: usize = 64 << 10;
 
-/// The file, once there is one.
+/// The log file, once one is configured.
 static FILE: Mutex<Option<RotatingFile>> = Mutex::new(None);
 
 static JSON: AtomicBool = AtomicBool::new(false);
@@ -46,10 +47,10 @@ pub fn set_json(json: bool) {
     JSON.store(json, Ordering::Relaxed);
 }
 
-/// Makes a line of each event.
+/// Formats each event as one line.
 struct Lines;
 
-/// Fields in the order in which they came.
+/// An event's fields, in the order in which they were recorded.
 #[derive(Debug, Default, Clone)]
 struct Fields {
     message: String,

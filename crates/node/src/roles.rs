@@ -1,4 +1,5 @@
-//! The processes of a cluster: JobManager, TaskManager, or both with a keeper in one. What the jobs are is told by a planner.
+//! Starts a cluster process: a JobManager, a TaskManager, or both with an embedded ZooKeeper server. The
+//! caller supplies the planner for its jobs.
 
 use std::io::Write;
 use std::path::Path;
@@ -29,13 +30,14 @@ use crate::hosts::Hosts;
 use crate::znode_acls::{self, Owner};
 use crate::{logging, secret_key};
 
-/// How long a TaskManager tries to reach another.
+/// How long a TaskManager tries to connect to another one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Threads for the sockets of the exchange.
+/// Number of threads for the data exchange's sockets.
 const EXCHANGE_THREADS: usize = 2;
 
-/// Where JobManagers and TaskManagers write their logs unless `env.log.dir` says otherwise: below the current directory.
+/// The default log directory of JobManagers and TaskManagers, relative to the current directory.
+/// `env.log.dir` overrides it.
 const LOG_DIRECTORY: &str = "streamkeeper-log";
 
 /// Why a process cannot be started.
@@ -59,10 +61,10 @@ impl Error {
     }
 }
 
-/// Makes the planner of a process with this configuration; whether it is a JobManager's.
+/// Creates a process's planner from its configuration. The flag says whether the process is a JobManager.
 pub type MakePlanner<'a> = &'a dyn Fn(&Config, bool) -> Arc<dyn Planner>;
 
-/// A process of a cluster. It goes on until it is stopped.
+/// A cluster process. It runs until it is stopped.
 pub struct ClusterProcess {
     config: Config,
     announcement: String,
@@ -77,7 +79,7 @@ fn tell_ignored(config: &Config) {
     let ignored: Vec<&str> =
         config.entries().keys().map(String::as_str).filter(|key| is_of_jvm(key)).collect();
     if !ignored.is_empty() {
-        tracing::warn!("there is no JVM to set up: {} change nothing", ignored.join(", "));
+        tracing::warn!("ignoring JVM options, because there is no JVM: {}", ignored.join(", "));
     }
 }
 
@@ -198,8 +200,10 @@ impl ClusterProcess {
                 let logs_in = hosts.is_none() && znode_acls::log_in(&mut config, &directory)?;
                 // A cluster that has no login any more opens what it had closed by one.
                 let is_owner = logs_in || shared.is_some() || !is_told;
-                let address =
-                    keeper.keeper.client_address().ok_or_else(|| Error::failed("the keeper has no port"))?;
+                let address = keeper
+                    .keeper
+                    .client_address()
+                    .ok_or_else(|| Error::failed("the keeper has no client port"))?;
                 let quorum = hosts.map_or_else(|| address.to_string(), |hosts| hosts.quorum(address.port()));
                 config.set(ZOOKEEPER_QUORUM, &quorum).map_err(Error::failed)?;
                 config.set(HA_TYPE, "zookeeper").map_err(Error::failed)?;
@@ -308,7 +312,10 @@ fn start_keeper(
         tracing::warn!("{warning}");
     }
     let keeper = Keeper::from_config(&config, "").map_err(|error| {
-        Error::failed(format!("{error}; --zookeeper-port takes another port, or high-availability.zookeeper.quorum another server"))
+        Error::failed(format!(
+            "{error}; choose another port with --zookeeper-port, or another server with \
+         high-availability.zookeeper.quorum"
+        ))
     })?;
     Ok(HostKeeper { keeper, joins: Arc::default(), administrator })
 }
@@ -325,7 +332,8 @@ fn start_job_manager(
     let checkpoints = cluster.checkpoint_directory().or_else(|| Some(data?.join("checkpoints")));
     let Some(checkpoints) = checkpoints else {
         return Err(Error::configuration(
-            "set execution.checkpointing.dir (or high-availability.storageDir) to a directory that all processes of the cluster have",
+            "set execution.checkpointing.dir (or high-availability.storageDir) to a directory that \
+             all processes of the cluster can access",
         ));
     };
     let checkpoints = streamkeeper_files::path::absolute(&checkpoints).map_err(|e| {
@@ -400,7 +408,7 @@ fn start_job_manager(
     Ok((job_manager, rest))
 }
 
-/// Where the process's log goes besides standard error; what jobs print goes there as well.
+/// Where the process writes its log, besides standard error. The output of jobs goes there too.
 struct Logs(Option<LogPlace>);
 
 impl Logs {
@@ -432,7 +440,7 @@ impl Logs {
             Ok(place) => Ok(Self(Some(place))),
             Err(error) if said.is_none() => {
                 tracing::warn!(
-                    "there is no log file: {}: {error}; env.log.dir names another directory",
+                    "cannot create a log file in {}: {error}; set env.log.dir to another directory",
                     directory.display()
                 );
                 Ok(Self(None))
@@ -455,7 +463,7 @@ impl Logs {
     }
 }
 
-/// A TaskManager, and what it needs.
+/// A TaskManager, with its data exchange and runtime.
 struct Worker {
     task_manager: TaskManager,
     slots: usize,
@@ -484,7 +492,7 @@ fn start_task_manager(
         .thread_name("exchange")
         .enable_all()
         .build()
-        .map_err(|e| Error::failed(format!("the exchange cannot start: {e}")))?;
+        .map_err(|e| Error::failed(format!("cannot start the data exchange: {e}")))?;
     let settings =
         NetworkSettings { bind_host, port, host, connect_timeout: CONNECT_TIMEOUT, tls: tls.clone() };
     let exchange = Arc::new(runtime.block_on(NetworkEnvironment::start(&settings)).map_err(Error::failed)?);
@@ -517,7 +525,7 @@ pub fn on_signal() -> Result<mpsc::Receiver<()>, Error> {
         // It is being stopped already.
         let _ = stop.send(());
     })
-    .map_err(|error| Error::failed(format!("cannot wait for signals: {error}")))?;
+    .map_err(|error| Error::failed(format!("cannot install signal handlers: {error}")))?;
     Ok(stopped)
 }
 

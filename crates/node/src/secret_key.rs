@@ -1,8 +1,9 @@
-//! The key by which a process seals passwords in SQL, where its environment has none: those who read ZooKeeper's files or a savepoint find
-//! ciphertext.
+//! Provides the key that encrypts passwords in SQL when the environment has none, so that ZooKeeper's files
+//! and savepoints contain only ciphertext.
 //!
-//! A `standalone` makes one and keeps it beside its data, so that a directory that is moved can be opened. Hosts with a common secret have one that
-//! follows from it. The first key of the file seals, and all of them open: so a key can be changed.
+//! `standalone` generates a key and stores it in its data directory, so that a moved directory stays
+//! readable. Hosts with a shared secret derive the key from it. The first key in the file encrypts, and all
+//! of them decrypt, which allows key rotation.
 
 use std::path::Path;
 
@@ -14,10 +15,10 @@ use streamkeeper_files::private;
 use crate::roles::Error;
 use crate::znode_acls::secret;
 
-/// What a process says that has no key.
+/// The prefix of the warning from a process that has no key.
 pub const NO_SECRET_KEY: &str = "There is no key for passwords in SQL";
 
-/// The file with the keys, in the data directory.
+/// The name of the key file in the data directory.
 const FILE: &str = "secret-key";
 
 /// The key of a process that has a directory of its own. `is_alone`: it is the whole cluster; otherwise other hosts take over what it has sealed,
@@ -25,7 +26,10 @@ const FILE: &str = "secret-key";
 pub(crate) fn of_directory(directory: &Path, shared: Option<&Plain>, is_alone: bool) -> Result<(), Error> {
     let path = directory.join(FILE);
     let wrong = |reason: &dyn std::fmt::Display| {
-        Error::Configuration(format!("the key for passwords in SQL, {}: {reason}", path.display()))
+        Error::Configuration(format!(
+            "cannot use the key file for passwords in SQL, {}: {reason}",
+            path.display()
+        ))
     };
     let read = || match std::fs::read_to_string(&path) {
         Ok(keys) => Ok(Some(keys)),
@@ -68,8 +72,9 @@ pub(crate) fn of_process(config: &Config) -> Result<Option<String>, Error> {
     }
     Ok((!is_in_environment()).then(|| {
         format!(
-            "{NO_SECRET_KEY}: they lie in ZooKeeper and in savepoints as they were written. Set {KEY_FILE_ENV} to a file \
-             with a key, the same for all JobManagers and TaskManagers, or {HOSTS_SECRET} (docs/cluster.md, Passwords in SQL)."
+            "{NO_SECRET_KEY}: they are stored in plain text in ZooKeeper and in savepoints. Set \
+             {KEY_FILE_ENV} to a file with the same key for all JobManagers and TaskManagers, or set \
+             {HOSTS_SECRET} (docs/cluster.md, Passwords in SQL)."
         )
     }))
 }

@@ -1,4 +1,4 @@
-//! SIGINT, SIGTERM and SIGHUP: how people and machines ask a process to end.
+//! The termination signals: SIGINT, SIGTERM and SIGHUP.
 
 use std::io;
 

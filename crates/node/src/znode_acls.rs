@@ -1,12 +1,12 @@
-//! What a cluster keeps in the keeper that it runs itself is for itself, once somebody has set up users: who may not use its REST API must not
-//! get around that by ZooKeeper's port.
+//! Protects the cluster's znodes in its embedded ZooKeeper server with ACLs once users are configured, so
+//! that ZooKeeper's port cannot be used to bypass REST authentication.
 //!
-//! The cluster makes a login of its own, in a file beside its data, and is told to use it as if the configuration had named it. What it creates
-//! from then on belongs to that login. Znodes that are there already are taken over at the start, by the administrator's login of the keeper,
-//! which only this process knows.
+//! The cluster generates its own credentials, stores them in a file in its data directory, and uses them as
+//! if they were configured. Znodes that it creates from then on belong to those credentials. Existing znodes
+//! are taken over at startup, with the server's superuser credentials, which only this process knows.
 //!
-//! Invariants: znodes that are not the cluster's stay as they are, and so does what an administrator has allowed others. A start that is broken off
-//! leaves nothing that the next one would not finish.
+//! Invariants: znodes that do not belong to the cluster are left unchanged, and so are permissions that an
+//! administrator has granted to others. If startup is interrupted, the next startup completes the work.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -23,16 +23,16 @@ use streamkeeper_zookeeper::Access;
 
 use crate::roles::Error;
 
-/// As whom the cluster logs in, if nobody says otherwise.
+/// The default user name with which the cluster authenticates.
 const USER: &str = "streamkeeper";
 
-/// The file with the login, in the data directory.
+/// The name of the credentials file in the data directory.
 const FILE: &str = "zookeeper-login";
 
-/// Znodes that are asked for, or changed, before the answers are read.
+/// Number of znode requests that are sent before their responses are read.
 const STEP: usize = 500;
 
-/// How often it is tried again to take znodes over.
+/// Delay between attempts to take over the znodes.
 const AGAIN: Duration = Duration::from_secs(2);
 
 /// Whether the configuration says how the cluster logs in, and who may use its znodes.
@@ -50,12 +50,13 @@ pub(crate) fn log_in(config: &mut Config, directory: &Path) -> Result<bool, Erro
             return Ok(false);
         }
         let failed = |error| {
-            Error::Failed(format!("cannot keep the login for ZooKeeper in {}: {error}", path.display()))
+            Error::Failed(format!("cannot store the ZooKeeper credentials in {}: {error}", path.display()))
         };
         let line = format!("{USER}:{}\n", secret()?);
         private::write_new(&path, line.as_bytes()).map_err(failed)?;
         tracing::info!(
-            "the cluster has users, so its znodes are for itself: who looks at them by ZooKeeper's port needs the login in {}",
+            "the cluster has users, so its znodes are protected: direct access through ZooKeeper's \
+             port requires the credentials in {}",
             path.display()
         );
     }
@@ -74,14 +75,14 @@ pub(crate) fn log_in(config: &mut Config, directory: &Path) -> Result<bool, Erro
 /// What nobody can guess.
 pub(crate) fn secret() -> Result<String, Error> {
     let mut bytes = [0; 16];
-    let failed = |error| Error::Failed(format!("there are no random numbers: {error}"));
+    let failed = |error| Error::Failed(format!("the system's random number generator failed: {error}"));
     std::fs::File::open("/dev/urandom")
         .and_then(|mut file| std::io::Read::read_exact(&mut file, &mut bytes))
         .map_err(failed)?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// To whom a cluster's znodes belong.
+/// The identity and ACL that the cluster's znodes should have.
 pub(crate) struct Owner {
     /// The keeper.
     server: String,
@@ -138,25 +139,26 @@ impl Owner {
             Ok(0) => true,
             Ok(changed) if *self.acl == **OPEN_ACL_UNSAFE => {
                 tracing::warn!(
-                    "{changed} znodes below {} are open to everybody again, since the cluster has neither users nor a common secret any more",
+                    "{changed} znodes below {} are open to everyone again, because the cluster no \
+                     longer has users or a shared secret",
                     self.base
                 );
                 true
             }
             Ok(changed) => {
-                tracing::info!("{changed} znodes below {} now belong to the cluster's own login", self.base);
+                tracing::info!(
+                    "{changed} znodes below {} are now restricted to the cluster's credentials",
+                    self.base
+                );
                 true
             }
             // Of several keepers there may be too few yet.
             Err(error) if error.code().is_none() => {
-                tracing::debug!(%error, "the keeper does not answer yet");
+                tracing::debug!(%error, "the keeper does not respond yet");
                 false
             }
             Err(error) => {
-                tracing::warn!(
-                    "znodes below {} may be open to everybody still: {error}; it is tried again",
-                    self.base
-                );
+                tracing::warn!("znodes below {} may still be open to everyone: {error}; retrying", self.base);
                 false
             }
         }

@@ -1,4 +1,5 @@
-//! Sections about the run itself: what it used, what it was on, how it was set, and the last run beside it. Pure.
+//! Report sections about the benchmark run itself: resource usage, environment, settings, and the comparison
+//! with the previous run. Performs no I/O.
 
 use super::compare::Comparison;
 use super::numbers::{maybe, number};
@@ -8,10 +9,15 @@ use super::sections::Section;
 pub(super) fn processes(report: &Report) -> Section {
     let mut section = Section::new("Processes");
     if report.processes.is_empty() {
-        return section.say("The processes are not ours: their CPU time and memory were not measured.");
+        return section.say(
+            "The benchmark did not start these processes, so their CPU time and memory were not measured.",
+        );
     }
     section = section
-        .say("CPU is user and system time of all lives of a process, memory the peak of its resident set. “bench” is the load generator itself, on the same machine.")
+        .say(
+            "CPU is a process's user and system time over all its restarts; memory is its peak resident \
+         set. “bench” is the load generator itself, on the same machine.",
+        )
         .table(&["process", "starts", "wall s", "CPU s", "CPU/wall", "peak MiB"]);
     for process in &report.processes {
         section.row([
@@ -33,8 +39,12 @@ pub(super) fn compared(comparison: &Comparison) -> Section {
         Comparison::Lines(remarks, differences) => {
             let section = remarks.iter().fold(section, |section, remark| section.say(remark.clone()));
             let mut section = section
-                .say("A difference is above the noise when it is larger than twice what the figure differed by between five parts of a run, of the two runs \
-                     the larger. Loads are shares of each run's own maximum, so a latency may be of another number a second. Runs on a machine that others use differ by more than that.")
+                .say(
+                    "A difference is above the noise if it exceeds twice the variation between the five \
+                 slices of a run, taking the noisier of the two runs. Loads are shares of each run's \
+                 own maximum, so latencies may refer to different rates. Runs on a shared machine \
+                 vary by more than this.",
+                )
                 .table(&["figure", "before", "now", "unit", "change", "remark"]);
             for difference in differences {
                 section.row([
@@ -55,7 +65,7 @@ pub(super) fn environment(report: &Report) -> Section {
     let environment = &report.environment;
     let mut section = Section::new("Environment").table(&["what", "value"]);
     if report.processes.is_empty() {
-        section = section.say("Of the machine that the load came from; the cluster may be on others.");
+        section = section.say("This describes the load generator's machine; the cluster may run on others.");
     }
     let unknown = || "unknown".to_owned();
     let mut row = |what: &str, value: String| section.rows.push(vec![what.to_owned(), value]);
@@ -65,7 +75,7 @@ pub(super) fn environment(report: &Report) -> Section {
     let file_system = environment.file_system.clone().unwrap_or_else(unknown);
     row("data", format!("{} ({file_system})", environment.directory));
     row(
-        "fsync of 4 KiB there",
+        "fsync of 4 KiB in that directory",
         format!("p50 {} ms, p99 {} ms", maybe(environment.fsync_p50_ms), maybe(environment.fsync_p99_ms)),
     );
     row("streamkeeper", format!("{}, {} build", environment.version, environment.build));
@@ -73,18 +83,18 @@ pub(super) fn environment(report: &Report) -> Section {
     row(
         "load before the run",
         format!(
-            "load average {}, processors busy to {} %",
+            "load average {}, CPU usage {} %",
             maybe(environment.load_average),
             maybe(environment.busy_percent)
         ),
     );
     row(
-        "used by others during the run",
-        format!("{} % of the processors' time", maybe(environment.others_percent)),
+        "used by other processes during the run",
+        format!("{} % of CPU time", maybe(environment.others_percent)),
     );
     row(
-        "taken by the host during the run",
-        format!("{} % of the processors' time", maybe(environment.stolen_percent)),
+        "stolen by the hypervisor during the run",
+        format!("{} % of CPU time", maybe(environment.stolen_percent)),
     );
     section
 }
@@ -98,16 +108,16 @@ pub(super) fn settings(report: &Report) -> Section {
         "JobManagers, TaskManagers",
         format!("{}, {}", known(settings.job_managers), known(settings.task_managers)),
     );
-    row("parallelism of the jobs", settings.parallelism.to_string());
+    row("job parallelism", settings.parallelism.to_string());
     row(
         "each case",
         format!(
-            "{} s of warm-up, {} s measured; of requests half of that",
+            "{} s of warm-up, {} s measured; half of that for ZooKeeper requests",
             settings.warm_up_s, settings.measured_s
         ),
     );
     row("fault plan", if settings.plan.is_empty() { "none".into() } else { settings.plan.join("; ") });
-    row("configuration of the cluster", settings.configuration.join("; "));
-    row("configuration of the jobs", settings.job_configuration.join("; "));
+    row("cluster configuration", settings.configuration.join("; "));
+    row("job configuration", settings.job_configuration.join("; "));
     section
 }

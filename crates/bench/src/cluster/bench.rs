@@ -1,4 +1,4 @@
-//! The cluster under test, and loads that are put on it.
+//! The cluster under test, and the benchmark cases that put load on it.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,22 +15,23 @@ use super::run::Run;
 use super::schedule::{Arrival, Arrivals, Schedule, sample_every};
 use super::sink::{Following, Seen, now_us};
 
-/// How long a job may take until its first row is at the sink.
+/// How long a job may take to deliver its first row to the sink.
 const FIRST_ROW_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long rows and answers are waited for after the measured time.
+/// How long to wait for outstanding rows and responses after the measurement window.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long files may take to be committed when a job has as many rows as it takes: its barriers wait behind them.
+/// How long files may take to be committed at full load, when barriers queue behind rows.
 const COMMIT_WITHIN: Duration = Duration::from_secs(30);
 
-/// How many rows a second are to be sampled.
+/// Target number of sampled rows per second.
 const SAMPLES_PER_S: f64 = 1000.0;
 
-/// One row of so many is sampled where it is not known how many there will be. A prime: all subtasks have their share.
+/// One in this many rows is sampled when the rate is unknown. It is prime, so that all subtasks get their
+/// share.
 const EVERY_OF_MANY: u64 = 1009;
 
-/// How a run is designed.
+/// The parameters of a benchmark run.
 #[derive(Debug, Clone)]
 pub(super) struct Design {
     pub(super) warm_up: Duration,
@@ -46,7 +47,7 @@ pub(super) struct Design {
     pub(super) keys: Vec<String>,
 }
 
-/// What is measured, and by what.
+/// The cluster under test, and the means to measure it.
 pub(super) struct Bench {
     pub(super) run: Run,
     pub(super) design: Design,
@@ -83,7 +84,7 @@ pub(super) fn is_over(state: &str) -> bool {
     matches!(state, "CANCELED" | "FAILED" | "FINISHED")
 }
 
-/// A load that runs.
+/// A running load job.
 pub(super) struct Load {
     name: String,
     pub(super) job: String,
@@ -144,7 +145,9 @@ impl Bench {
             let (state, error) = self.rest.state(&job).map_err(Failure::job)?;
             let reason = error.map_or_else(String::new, |error| format!(", {error}"));
             return Err(Failure::job(format!(
-                "no row of job {job} was at its sink within {} s: it is {state}{reason}. It needs {} free slots, and directories that this process and the TaskManagers have",
+                "no row of job {job} reached its sink within {} s: the job is {state}{reason}. It \
+                 needs {} free slots, and directories that both this process and the TaskManagers \
+                 can access",
                 FIRST_ROW_WITHIN.as_secs(),
                 self.design.parallelism
             )));
@@ -166,13 +169,13 @@ impl Bench {
         match ended.as_deref() {
             Some("CANCELED") => {}
             Some(state) => {
-                return Err(Failure::job(format!("the job of load {} has ended as {state}", load.name)));
+                return Err(Failure::job(format!("the job of load {} ended as {state}", load.name)));
             }
             None => return Err(Failure::job(format!("job {} did not end when it was cancelled", load.job))),
         }
         if arrivals.left_out > 0 {
             self.not_measured.push(format!(
-                "{} rows of load {}: no room for so many samples",
+                "{} rows of load {}: the sample limit was reached",
                 arrivals.left_out, load.name
             ));
         }
@@ -217,12 +220,13 @@ impl Bench {
 
     /// Rows: as many as go, and at shares of that.
     pub(super) fn stream(&mut self) -> Result<Stage, Failure> {
-        self.run.stage("rows: as many as go");
+        self.run.stage("rows: maximum throughput");
         let load = self.begin("rows-max", None)?;
         let (window, cpu) = self.window()?;
         if !self.prints() && !self.is_committed(&load, window)? {
             return Err(Failure::job(format!(
-                "no checkpoint of the load was completed within {} s after the measured time, so its rows were not committed",
+                "the load job completed no checkpoint within {} s after the measurement window, so \
+                 its rows were not committed",
                 COMMIT_WITHIN.as_secs()
             )));
         }
@@ -230,7 +234,7 @@ impl Bench {
         let arrivals = self.end(load)?;
         let per_s = self.rate(&arrivals, window, every);
         if per_s.value < 1.0 {
-            return Err(Failure::job("no row arrived in the measured time"));
+            return Err(Failure::job("no row arrived in the measurement window"));
         }
         let per_cpu_s = cpu.filter(|cpu| *cpu > 0.0).map(|cpu| per_s.value * window.seconds() / cpu);
         let mut levels = Vec::new();
@@ -249,7 +253,7 @@ impl Bench {
 
     fn stream_level(&mut self, share_percent: f64, maximum: Figure) -> Result<Level, Failure> {
         let per_s = ((maximum.value * share_percent / 100.0) as u64).max(1);
-        self.run.stage(&format!("rows: {share_percent} % of that, {per_s} a second"));
+        self.run.stage(&format!("rows: {share_percent} % of the maximum, {per_s} per second"));
         let load = self.begin(&format!("rows-{share_percent}"), Some(per_s))?;
         let (window, cpu) = self.window()?;
         self.drain(&load, window)?;
@@ -258,7 +262,7 @@ impl Bench {
         let arrivals = self.end(load)?;
         let offered_per_s = per_s as f64;
         let schedule = Schedule::of(&arrivals, offered_per_s, every)
-            .ok_or_else(|| Failure::job("no row arrived in the measured time"))?;
+            .ok_or_else(|| Failure::job("no row arrived in the measurement window"))?;
         let rows = measure::rows(&arrivals, &schedule, window, given_up_ms);
         Ok(Level {
             share_percent,
@@ -273,7 +277,7 @@ impl Bench {
 
     /// Requests to ZooKeeper: as many as go, and at shares of that.
     pub(super) fn zookeeper(&mut self, servers: &str) -> Result<Stage, Failure> {
-        self.run.stage("requests to ZooKeeper: as many as go");
+        self.run.stage("ZooKeeper requests: maximum throughput");
         let target = Target::new(servers).map_err(Failure::job)?;
         let (warm_up, measured) = (self.design.warm_up / 2, self.design.measured / 2);
         let cpu = self.cpu_s();
@@ -285,7 +289,7 @@ impl Bench {
             self.check()?;
             let offered_per_s = (maximum.per_s.value * share_percent / 100.0).max(1.0);
             self.run.stage(&format!(
-                "requests to ZooKeeper: {share_percent} % of that, {offered_per_s:.0} a second"
+                "ZooKeeper requests: {share_percent} % of the maximum, {offered_per_s:.0} per second"
             ));
             let cpu = self.cpu_s();
             let answers = target.open_loop(offered_per_s, warm_up, measured).map_err(Failure::job)?;

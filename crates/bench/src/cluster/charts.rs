@@ -1,4 +1,4 @@
-//! Which plots there are: from figures to points. Pure.
+//! Builds the report's charts from the measurements. Performs no I/O.
 
 use super::plot::{Chart, Series};
 use super::report::{Faulted, Stage, ranges};
@@ -46,7 +46,7 @@ pub(super) fn timelines(faulted: &Faulted) -> [Chart; 2] {
         || faulted.timeline.iter().enumerate().map(|(second, values)| (second as f64 + 0.5, values));
     let chart = |title: &str, y_label: &str, log_y, series| Chart {
         title: title.to_owned(),
-        x_label: "seconds; lines are faults, shaded seconds are down".into(),
+        x_label: "seconds; lines mark faults, shading marks downtime".into(),
         y_label: y_label.to_owned(),
         log_y,
         series,
@@ -61,6 +61,6 @@ pub(super) fn timelines(faulted: &Faulted) -> [Chart; 2] {
     let max = Series { name: "max".into(), points: seconds().map(|(x, at)| (x, at.max_ms)).collect() };
     [
         chart("Rows that arrived at the sink, by second of arrival", "rows/s", false, vec![arrived]),
-        chart("Latency of rows, by the second they were due in", "ms", true, vec![p50, max]),
+        chart("Row latency, by scheduled second", "ms", true, vec![p50, max]),
     ]
 }

@@ -1,4 +1,4 @@
-//! Options of `streamkeeper bench cluster`, and what is made of them.
+//! The options and the driver of `streamkeeper bench cluster`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,10 +22,10 @@ use super::sections::sections;
 use super::sink::Seen;
 use super::{ensemble, html, text};
 
-/// How long a cluster may take until all its processes are there.
+/// How long to wait for all of the cluster's processes to start.
 const UP_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long a cluster is watched where nothing fails, seconds.
+/// Duration of the steady-load phase when there are no faults.
 const WATCHED_S: u64 = 30;
 
 const PLAN_QUICK: &str = include_str!("plan-quick.txt");
@@ -90,7 +90,7 @@ pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
     let faults = planned(args)?;
     for pair in &args.set {
         if !pair.contains('=') {
-            return Err(Failure::usage(format!("--set {pair}: write --set KEY=VALUE")));
+            return Err(Failure::usage(format!("--set {pair}: expected --set KEY=VALUE")));
         }
     }
     let design = design(args);
@@ -109,13 +109,16 @@ pub(crate) fn run(args: &ClusterBenchArgs) -> Result<(), Failure> {
     if args.keep {
         eprintln!("The cluster's files and logs are in {}", work.keep().display());
     } else {
-        work.close().map_err(|e| Failure::job(format!("the cluster's directory cannot be deleted: {e}")))?;
+        work.close().map_err(|e| Failure::job(format!("cannot delete the cluster's directory: {e}")))?;
     }
     let mut report = report?;
     // The cluster's own directory has another name in each run.
     report.environment.directory = output.display().to_string();
     if args.jobmanager.is_none() {
-        eprintln!("The cluster's processes are ended{}.", if args.keep { "" } else { ", its files deleted" });
+        eprintln!(
+            "The cluster's processes were stopped{}.",
+            if args.keep { "" } else { ", and its files deleted" }
+        );
     }
     tell(args, &report, &output)
 }
@@ -125,7 +128,8 @@ fn planned(args: &ClusterBenchArgs) -> Result<Vec<Planned>, Failure> {
     if args.jobmanager.is_some() {
         if args.plan.is_some() {
             return Err(Failure::usage(
-                "--plan kills processes, and those of a cluster that somebody else started are not killed: leave out -m, and a cluster is started for it",
+                "--plan kills processes, so it cannot be used with an existing cluster: omit -m to \
+                 have the benchmark start its own",
             ));
         }
         return Ok(Vec::new());
@@ -177,7 +181,7 @@ fn measured(
     work: &Path,
 ) -> Result<Report, Failure> {
     let began = chrono::Utc::now().format("%Y-%m-%d %H:%M:%S UTC").to_string();
-    run.stage("the machine");
+    run.stage("measuring the machine");
     let mut environment =
         environment::look(work).map_err(|e| Failure::job(format!("{}: {e}", work.display())))?;
     let ticks = Ticks::now();
@@ -205,22 +209,26 @@ fn measured(
             Some(bench.zookeeper(servers)?)
         }
         None => {
-            bench.not_measured.push("requests to ZooKeeper: the cluster's configuration names no high-availability.zookeeper.quorum".into());
+            bench.not_measured.push(
+                "ZooKeeper requests: the cluster's configuration has no high-availability.zookeeper.quorum"
+                    .into(),
+            );
             None
         }
     };
     let stream = bench.stream()?;
     let (faulted, rows) = bench.watch(faults, seconds, stream.maximum.per_s)?;
-    let replicas = servers.as_deref().map_or_else(
-        || Replicas::Unknown("it is not known which servers there are".into()),
-        ensemble::replicas,
-    );
+    let replicas = servers
+        .as_deref()
+        .map_or_else(|| Replicas::Unknown("the ZooKeeper servers are unknown".into()), ensemble::replicas);
     environment.stolen_percent = Ticks::now().zip(ticks).and_then(|(now, then)| now.stolen_percent(&then));
     let mut processes = bench.processes.as_ref().map(Processes::usage).unwrap_or_default();
     if !processes.is_empty() {
         processes.push(own_usage(&bench.run));
     } else {
-        bench.not_measured.push("CPU time and memory of the cluster: its processes are not ours".into());
+        bench
+            .not_measured
+            .push("CPU time and memory of the cluster: the benchmark did not start its processes".into());
     }
     let own_s: Option<f64> = processes.iter().map(|process| process.cpu_s).sum();
     if let (Some((now, then)), Some(own_s), true) = (Ticks::now().zip(ticks), own_s, !processes.is_empty()) {
@@ -296,7 +304,7 @@ fn start(args: &ClusterBenchArgs, bench: &mut Bench) -> Result<String, Failure> 
     })?;
     up.map(|()| servers).ok_or_else(|| {
         Failure::job(format!(
-            "the cluster was not complete within {} s; --keep leaves its logs",
+            "the cluster did not start completely within {} s; use --keep to retain its logs",
             UP_WITHIN.as_secs()
         ))
     })
@@ -326,7 +334,7 @@ fn own_usage(run: &Run) -> super::report::Process {
 fn few_values(not_measured: &mut Vec<String>, levels: &[super::report::Level], what: &str) {
     for level in levels.iter().filter(|level| level.latency.p999_ms.is_none()) {
         not_measured.push(format!(
-            "p99.9 of {what} at {} %: {} values, and it takes 1000",
+            "p99.9 of {what} at {} %: {} samples, but 1000 are needed",
             level.share_percent, level.samples
         ));
     }
@@ -357,7 +365,7 @@ fn tell(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Result<(), F
     eprintln!("The report is in {}: report.html, report.txt, report.json", output.display());
     match &report.rows {
         Some(rows) if rows.percent < 100.0 => Err(Failure::job(format!(
-            "the output was wrong: {} rows are missing and {} too many, of {}",
+            "the output was wrong: {} rows are missing and {} are extra, of {} expected",
             rows.missing, rows.extra, rows.expected
         ))),
         None => Err(Failure::job("the output could not be checked; see “Not measured”")),
@@ -368,7 +376,7 @@ fn tell(args: &ClusterBenchArgs, report: &Report, output: &Path) -> Result<(), F
 /// The document of the last run, if there is one.
 fn read_last(path: &Path) -> Result<Option<String>, String> {
     match std::fs::metadata(path) {
-        Ok(about) if about.len() > MAX_BYTES => Err(format!("it has {} bytes", about.len())),
+        Ok(about) if about.len() > MAX_BYTES => Err(format!("the file is too large: {} bytes", about.len())),
         Ok(_) => std::fs::read_to_string(path).map(Some).map_err(|e| e.to_string()),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e.to_string()),

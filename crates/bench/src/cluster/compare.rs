@@ -1,21 +1,21 @@
-//! A run beside the one before: pure.
+//! Compares a benchmark run with the previous one. Performs no I/O.
 //!
-//! Invariant: only runs of the same settings are compared, and a difference is called one only where it is larger than what the figures
-//! differed by within each of the two runs.
+//! Invariant: only runs with the same settings are compared, and a difference counts as significant only if
+//! it exceeds the variation within each of the two runs.
 
 use super::measure::{Figure, Latency};
 use super::report::{Report, Stage, VERSION};
 
-/// A difference counts when it is above so many times the noise of both runs.
+/// A difference is significant if it exceeds the noise of both runs by this factor.
 const TIMES_NOISE: f64 = 2.0;
 
-/// Where the parts of a run differ by so large a share of their mean, nothing can be said.
+/// If the slices of a run vary by this share of their mean, no conclusion is drawn.
 const TOO_NOISY: f64 = 0.5;
 
-/// Of a difference that is one.
+/// The remark for a significant difference.
 const ABOVE: &str = "above the noise";
 
-/// What the last run says of this one.
+/// The result of comparing this run with the previous one.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Comparison {
     /// There is nothing to compare with, and why.
@@ -23,7 +23,7 @@ pub(super) enum Comparison {
     Lines(Vec<String>, Vec<Difference>),
 }
 
-/// One figure, then and now.
+/// One measurement in the previous and in the current run.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Difference {
     pub(super) name: String,
@@ -46,27 +46,30 @@ pub(super) fn compare(now: &Report, last: Result<Option<&str>, String>) -> Compa
     let text = match last {
         Ok(None) => return Comparison::None("there is no earlier run in the output directory".into()),
         Ok(Some(text)) => text,
-        Err(reason) => return Comparison::None(format!("the last run cannot be read: {reason}")),
+        Err(reason) => return Comparison::None(format!("cannot read the last run's report: {reason}")),
     };
     let version =
         serde_json::from_str::<serde_json::Value>(text).ok().and_then(|value| value.get("v")?.as_u64());
     if version != Some(u64::from(VERSION)) {
         let told = version.map_or_else(|| "no version".to_owned(), |version| format!("version {version}"));
-        return Comparison::None(format!("the last run is a document of {told}, not of version {VERSION}"));
+        return Comparison::None(format!("the last run's report has {told}, not version {VERSION}"));
     }
     let before: Report = match serde_json::from_str(text) {
         Ok(before) => before,
-        Err(reason) => return Comparison::None(format!("the last run cannot be read: {reason}")),
+        Err(reason) => return Comparison::None(format!("cannot read the last run's report: {reason}")),
     };
     let other = differences_of_settings(&before, now);
     if !other.is_empty() {
         let other = other.join("; ");
-        return Comparison::None(format!("the last run (of {}) had other settings: {other}", before.began));
+        return Comparison::None(format!(
+            "the last run (started {}) had different settings: {other}",
+            before.began
+        ));
     }
     let mut figures = figures(&before, now);
     if before.environment.busy().or(now.environment.busy()).is_some() {
         let doubtful = figures.iter_mut().filter(|difference| difference.remark.ends_with(ABOVE));
-        doubtful.for_each(|difference| difference.remark.push_str(", but others were at work"));
+        doubtful.for_each(|difference| difference.remark.push_str(", but the machine was shared"));
     }
     Comparison::Lines(remarks(&before, now), figures)
 }
@@ -92,7 +95,7 @@ fn remarks(before: &Report, now: &Report) -> Vec<String> {
     let (was, is) = (&before.environment, &now.environment);
     let mut differs = |what: &str, was: &str, is: &str| {
         if was != is {
-            remarks.push(format!("{what} was {was}, is {is}: the figures are of two different things."));
+            remarks.push(format!("{what} was {was}, is {is}: the results are not directly comparable."));
         }
     };
     differs("The build", &was.build, &is.build);
@@ -103,7 +106,7 @@ fn remarks(before: &Report, now: &Report) -> Vec<String> {
     differs("The directory", &was.directory, &is.directory);
     for (which, busy) in [("the last run", was.busy()), ("this run", is.busy())] {
         if let Some(busy) = busy {
-            remarks.push(format!("Others used {busy:.0} % of the processors before or during {which}."));
+            remarks.push(format!("Other processes used {busy:.0} % of the CPU before or during {which}."));
         }
     }
     remarks
@@ -182,7 +185,7 @@ fn push(
         let word = if better { "better" } else { "worse" };
         match (was.noise, is.noise) {
             (Some(a), Some(b)) if a.max(b) >= TOO_NOISY => {
-                format!("too noisy to say: it differed by ± {:.0} % within a run", a.max(b) * 100.0)
+                format!("inconclusive: it varied by ± {:.0} % within a run", a.max(b) * 100.0)
             }
             (Some(a), Some(b)) => {
                 let noise = (a * was.value).max(b * is.value);
@@ -192,7 +195,7 @@ fn push(
                     format!("{word}, {ABOVE}")
                 }
             }
-            _ => format!("{word}; the noise of a single value is not known"),
+            _ => format!("{word}; the noise of a single value is unknown"),
         }
     };
     found.push(Difference { name, unit, before: was.value, now: is.value, remark });
@@ -247,7 +250,7 @@ mod tests {
         assert_eq!(first(800.0, 0.01).percent(), Some(25.0));
         assert_eq!(first(1200.0, 0.01).remark, "worse, above the noise");
         assert_eq!(first(1200.0, 0.2).remark, "within the noise");
-        assert_eq!(first(5000.0, 0.6).remark, "too noisy to say: it differed by ± 60 % within a run");
+        assert_eq!(first(5000.0, 0.6).remark, "inconclusive: it varied by ± 60 % within a run");
     }
 
     #[test]
@@ -261,9 +264,9 @@ mod tests {
         assert!(
             remarks
                 .iter()
-                .any(|remark| remark == "Others used 60 % of the processors before or during the last run.")
+                .any(|remark| remark == "Other processes used 60 % of the CPU before or during the last run.")
         );
-        assert_eq!(lines[0].remark, "worse, above the noise, but others were at work");
+        assert_eq!(lines[0].remark, "worse, above the noise, but the machine was shared");
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! Whether the output is right: pure.
+//! Checks that the benchmark's output and the ZooKeeper replicas are consistent. Performs no I/O.
 
 use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 use streamkeeper_zookeeper::compare_digests;
 
-/// Rows beside those of a run without faults.
+/// The output rows, compared with those of a fault-free run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Rows {
     /// Of the undisturbed run.
@@ -44,7 +44,7 @@ pub(super) fn compare<'a>(
     Rows { expected: all, equal, missing: all - equal, extra, percent }
 }
 
-/// Digests of the servers of an ensemble, each with the zxid that it is of.
+/// The comparison of the ZooKeeper servers' data digests at equal zxids.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Replicas {
@@ -63,7 +63,7 @@ pub(super) fn replicas(told: &[HashMap<u64, i64>]) -> Replicas {
     }
     let compared = compare_digests(told);
     let Some(percent) = compared.percent() else {
-        return Replicas::Unknown("the servers told of no zxid that another one told of as well".into());
+        return Replicas::Unknown("no two servers reported a digest for the same zxid".into());
     };
     Replicas::Compared { servers: told.len(), zxids: compared.zxids, equal: compared.equal, percent }
 }

@@ -1,4 +1,4 @@
-//! What ZooKeeper's servers say of themselves, by four-letter words.
+//! Queries ZooKeeper servers' version and data digests with four-letter words.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use streamkeeper_zookeeper::read_digests;
 
 use super::consistency::{self, Replicas};
 
-/// How long a server may take for an answer.
+/// Timeout of a request to a server.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The version of the first server that tells it.
@@ -28,7 +28,8 @@ pub(super) fn replicas(servers: &str) -> Replicas {
     }
     let told = servers.into_iter().map(|server| {
         let answer = ask(server, "hash")?;
-        read_digests(&answer).ok_or_else(|| format!("{server} answers to `hash`: {}", answer.trim()))
+        read_digests(&answer)
+            .ok_or_else(|| format!("unexpected response of {server} to `hash`: {}", answer.trim()))
     });
     match told.collect::<Result<Vec<_>, String>>() {
         Ok(told) => consistency::replicas(&told),

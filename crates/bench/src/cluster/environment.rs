@@ -1,4 +1,4 @@
-//! What a run is on: machine, disk, build, and who else is at work.
+//! Measures the benchmark's environment: machine, disk, build, and background load.
 
 use std::fs::File;
 use std::io::Write;
@@ -9,16 +9,16 @@ use streamkeeper_cli::zookeeper_probe::median;
 
 use super::report::Environment;
 
-/// How many syncs the latency is taken from.
+/// Number of fsyncs from which their latency is measured.
 const SYNCS: usize = 200;
 
-/// Time over which it is seen how busy the processors are.
+/// The time over which CPU usage is sampled.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Of `/proc`, on every Linux.
+/// Clock ticks per second in `/proc`. The value is fixed on Linux.
 const TICKS_PER_S: f64 = 100.0;
 
-/// Ticks of all processors since the start of the machine: all, idle, and taken by the host.
+/// CPU ticks of all cores since boot: total, idle, and stolen by the hypervisor.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Ticks {
     all: u64,

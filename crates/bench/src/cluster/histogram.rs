@@ -1,12 +1,13 @@
-//! Latencies in a bounded space: pure.
+//! A fixed-size latency histogram. Performs no I/O.
 //!
-//! Invariant: a value is told back at most 1/128 too high, never too low. Buckets are as wide as their magnitude allows, as in Gil Tene's HDR
-//! histograms: each doubling has 128 of them, and all below 256 µs have their own.
+//! Invariant: a reported value is at most 1/128 too high, and never too low. As in Gil Tene's HdrHistogram,
+//! buckets grow with the magnitude: each power of two has 128 buckets, and each value below 256 µs has its
+//! own.
 
-/// Buckets of a doubling.
+/// Number of buckets per power of two.
 const HALF: u64 = 128;
 
-/// The highest value that is told apart, µs: 2^36, 19 hours.
+/// The highest value that is distinguished: 2^36 µs, or 19 hours.
 const MAX_US: u64 = (1 << 36) - 1;
 
 /// Counts of values in microseconds.

@@ -1,4 +1,5 @@
-//! The report as one page, which needs nothing else: no scripts, no fonts, no files. Pure.
+//! Renders the benchmark report as a self-contained HTML page, without scripts, fonts or other files.
+//! Performs no I/O.
 
 use std::fmt::Write;
 
@@ -108,7 +109,7 @@ mod tests {
         let text = |comparison| text(&sections(&report, comparison));
         let told = text(&other);
         assert!(told.contains("when its file is committed"), "{told}");
-        assert!(told.contains("had other settings: sink was \"print\", is \"files\"."), "{told}");
+        assert!(told.contains("had different settings: sink was \"print\", is \"files\"."), "{told}");
         let mut report = report.clone();
         report.settings.sink = "print".into();
         if let Some(stage) = &mut report.stream {
@@ -131,9 +132,9 @@ mod tests {
         for told in [
             "consistency   not measured",
             "Not compared: why.",
-            "The processes are not ours",
+            "did not start these processes",
             "one server: not applicable",
-            "Other processes used up to 55 % of the processors",
+            "Other processes used up to 55 % of the CPU",
         ] {
             assert!(text.contains(told), "{told}: {text}");
         }

@@ -1,13 +1,14 @@
-//! The jobs that are measured, as scripts: pure.
+//! Generates the SQL scripts of the benchmark's jobs. Performs no I/O.
 //!
-//! - the load: rows at a rate (or as many as go) → by the hash of a key → counted in keyed state → a sink. Of all rows one in `every` is let
-//!   through to the sink, behind the state, so that the load generator need not read them all
-//! - the check: a bounded input → rows and windows → exactly-once files, the same rows whenever it runs
+//! - the load job: rows at a fixed or unlimited rate → hash partitioning by key → a count in keyed state → a
+//!   sink. One row in `every` passes from the stateful operator to the sink, so that the load generator need
+//!   not read them all
+//! - the check job: a bounded input → rows and windows → exactly-once files, with deterministic output
 
 use std::fmt::Write;
 use std::path::Path;
 
-/// Keys of all jobs: a checkpoint a second, and never given up.
+/// The configuration of all jobs: one checkpoint per second, and practically unlimited retries.
 pub(super) const KEYS: [(&str, &str); 5] = [
     ("execution.checkpointing.interval", "1 s"),
     ("execution.checkpointing.tolerable-failed-checkpoints", "1000000"),
@@ -16,13 +17,13 @@ pub(super) const KEYS: [(&str, &str); 5] = [
     ("restart-strategy.fixed-delay.delay", "100 ms"),
 ];
 
-/// Keys of the load: a prime number, so that samples fall on all of them.
+/// Number of distinct keys in the load. It is prime, so that samples cover all keys.
 const LOAD_KEYS: u32 = 9973;
 
-/// No source makes more rows than these a second.
+/// A rate, in rows per second, that no source can reach.
 const AS_MANY_AS_GO: u64 = 1_000_000_000;
 
-/// Where sampled rows end.
+/// The sink for sampled rows.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Sink<'a> {
     /// On standard output of the TaskManagers.

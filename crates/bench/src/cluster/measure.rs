@@ -1,19 +1,20 @@
-//! From rows and answers to figures: pure.
+//! Computes throughput, latency and availability from the sampled rows and responses. Performs no I/O.
 //!
-//! Invariant: what has not arrived is counted, with the latency that it has at least. Nothing is left out because it was slow.
+//! Invariant: a sample that never arrived is counted with the lower bound of its latency. Nothing is omitted
+//! for being slow.
 
 use serde::{Deserialize, Serialize};
 
 use super::histogram::Histogram;
 use super::schedule::{Arrivals, Schedule};
 
-/// A second is down unless its probe is at the sink within so many milliseconds.
+/// A second counts as downtime unless its probe row reaches the sink within this time.
 pub(super) const PROBE_WITHIN_MS: i64 = 5_000;
 
-/// A measured window is looked at in so many parts, to tell how much a figure differs from part to part.
+/// A measurement window is divided into this many slices, to estimate the noise.
 pub(super) const SLICES: usize = 5;
 
-/// A number, and how much it differed within the run.
+/// A measured value, and its variation within the run.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct Figure {
     pub(super) value: f64,
@@ -61,7 +62,7 @@ impl Latency {
     }
 }
 
-/// A time that is measured, epoch ms.
+/// A measurement window, in epoch milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Window {
     pub(super) from_ms: i64,
@@ -79,7 +80,7 @@ impl Window {
     }
 }
 
-/// What became of the rows that were due in a window.
+/// The latency and loss of the rows that were scheduled in a window.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Rows {
     pub(super) latency: Latency,
@@ -118,7 +119,7 @@ pub(super) fn rate(times_ms: impl Iterator<Item = i64>, window: Window, every: u
     Figure::of(per_s(counts.iter().sum(), window.seconds()), &parts)
 }
 
-/// Which seconds had no probe.
+/// Availability, with the seconds whose probe row did not arrive in time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Availability {
     /// Seconds that were watched: one probe each.
@@ -146,7 +147,7 @@ pub(super) fn availability(arrivals: &Arrivals, schedule: &Schedule, window: Win
     Availability { seconds, down, percent }
 }
 
-/// A second of a timeline.
+/// One second of the timeline.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Second {
     /// Rows that arrived in it.

@@ -1,12 +1,16 @@
-//! `streamkeeper bench cluster`: how fast a cluster is, how late its rows are, and what is felt of it when its processes die.
+//! `streamkeeper bench cluster`: measures a cluster's throughput, latency, and availability under process
+//! failures.
 //!
-//! A run starts a cluster of its own (or takes one that runs), puts loads on it case by case, then a steady load while a fault plan happens, and
-//! writes a report that stands by itself. What is measured and what is shown are apart:
+//! A run starts its own cluster (or uses a running one), runs each load case, then applies a steady load
+//! while it executes a fault plan, and writes a self-contained report. Measurement and presentation are
+//! separate:
 //!
-//! - pure: `plan` (what is to fail), `jobs` (the loads as scripts), `schedule` (when rows are due), `histogram`, `measure`, `consistency` (from
-//!   rows to figures), `report` (all figures), `compare` (beside the last run), `sections`, `about`, `numbers`, `charts`, `plot`, `text`, `html`
-//! - at the edge: `environment`, `processes`, `rest`, `requests` (a load at ZooKeeper), `sink` (rows as they arrive), `ensemble`
-//! - in between: `run` (progress, Ctrl-C), `bench` (cases), `watch` (faults), `command` (options, and what is made of them)
+//! - without I/O: `plan` (the faults), `jobs` (the SQL scripts), `schedule` (when rows are due), `histogram`,
+//!   `measure`, `consistency` (from samples to results), `report` (all results), `compare` (against the
+//!   previous run), `sections`, `about`, `numbers`, `charts`, `plot`, `text`, `html`
+//! - I/O: `environment`, `processes`, `rest`, `requests` (ZooKeeper load), `sink` (collects rows), `ensemble`
+//! - orchestration: `run` (progress, Ctrl-C), `bench` (load cases), `watch` (fault injection), `command`
+//!   (options and driver)
 
 mod about;
 mod bench;

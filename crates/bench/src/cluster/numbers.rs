@@ -1,4 +1,4 @@
-//! Numbers as they are shown: three digits that count, and thousands apart. Pure.
+//! Formats numbers with three significant digits and thousands separators.
 
 use streamkeeper_cli::output::numbers::count;
 

@@ -1,27 +1,28 @@
-//! What is to fail, and when: pure. A plan is a text of lines `SECOND FAULT [SECONDS]`.
+//! Parses a fault plan: lines of `SECOND FAULT [SECONDS]`. Performs no I/O.
 //!
-//! Invariant: faults are in order of time, and nothing is killed that an earlier line has down.
+//! Invariant: faults are in chronological order, and none kills a process that is still down from an earlier
+//! line.
 
 use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
 
-/// The plan that is used unless another is given.
+/// The default fault plan.
 pub(super) const BUILT_IN: &str = include_str!("plan.txt");
 
-/// Plans are no larger, bytes.
+/// Maximum size of a plan.
 pub(super) const MAX_BYTES: u64 = 16 << 10;
 
-/// A plan has no more faults.
+/// Maximum number of faults in a plan.
 const MAX_FAULTS: usize = 32;
 
-/// When the last fault is over, at the latest, seconds: the whole run is to take no more than five minutes.
+/// The time by which the last fault must be over, so that the whole run takes at most five minutes.
 const MAX_END_S: f64 = 120.0;
 
-/// How long a process stays away unless the line says so, seconds.
+/// How long a killed process stays down, unless the line specifies it.
 const AWAY_S: f64 = 3.0;
 
-/// What fails.
+/// The kind of an injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Fault {
@@ -46,7 +47,7 @@ impl Fault {
     }
 }
 
-/// A fault at its time.
+/// A fault, with its start time and duration.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Planned {
     /// Seconds after measuring begins.
@@ -65,50 +66,53 @@ pub(super) fn parse(text: &str) -> Result<Vec<Planned>, String> {
         let words: Vec<(usize, &str)> = words(statement);
         let (at, fault, away) = match words.as_slice() {
             [] => continue,
-            [(column, _)] => return wrong(*column, format!("a line is {FORM}")),
+            [(column, _)] => return wrong(*column, format!("expected {FORM}")),
             [at, fault] => (at, fault, None),
             [at, fault, away] => (at, fault, Some(away)),
             [_, _, _, (column, word), ..] => {
-                return wrong(*column, format!("`{word}` is too much: a line is {FORM}"));
+                return wrong(*column, format!("unexpected `{word}`: expected {FORM}"));
             }
         };
         let Some(at_s) = seconds(at.1) else {
-            return wrong(at.0, format!("`{}` is no number of seconds: write it as 15 or 15.5", at.1));
+            return wrong(at.0, format!("`{}` is not a number of seconds, such as 15 or 15.5", at.1));
         };
         let Some(fault_is) = Fault::ALL.into_iter().find(|known| known.name() == fault.1) else {
             let known = Fault::ALL.map(Fault::name).join(", ");
-            return wrong(fault.0, format!("there is no fault `{}`; there are {known}", fault.1));
+            return wrong(fault.0, format!("unknown fault `{}`; the faults are {known}", fault.1));
         };
         let away_s = match away {
             None => AWAY_S,
             Some((column, word)) => match seconds(word) {
                 Some(away_s) if away_s > 0.0 => away_s,
-                _ => return wrong(*column, format!("`{word}` is no number of seconds above 0")),
+                _ => return wrong(*column, format!("`{word}` is not a positive number of seconds")),
             },
         };
         if let Some(last) = plan.last().filter(|last| last.at_s > at_s) {
             return wrong(
                 at.0,
-                format!("faults are in order of time, and the one before is at {} s", last.at_s),
+                format!("faults must be in chronological order, and the previous one is at {} s", last.at_s),
             );
         }
         let before = plan.iter().rev().find(|before| before.fault == fault_is);
         if let Some(over) = before.map(|before| before.at_s + before.away_s).filter(|over| *over > at_s) {
-            return wrong(at.0, format!("the {} before is over at {over} s only", fault_is.name()));
+            return wrong(at.0, format!("the previous {} lasts until {over} s", fault_is.name()));
         }
         if at_s + away_s > MAX_END_S {
             return wrong(
                 at.0,
-                format!("it is over at {} s, and the last fault has to be at {MAX_END_S} s", at_s + away_s),
+                format!(
+                    "this fault lasts until {} s, but all faults must be over by {MAX_END_S} s",
+                    at_s + away_s
+                ),
             );
         }
         if plan.len() == MAX_FAULTS {
-            return wrong(at.0, format!("a plan has no more than {MAX_FAULTS} faults"));
+            return wrong(at.0, format!("a plan can have at most {MAX_FAULTS} faults"));
         }
         plan.push(Planned { at_s, fault: fault_is, away_s });
     }
     if plan.is_empty() {
-        return Err(format!("the plan has no fault: a line is {FORM}; --no-faults goes without"));
+        return Err(format!("the plan has no fault: expected {FORM}; use --no-faults to run without faults"));
     }
     Ok(plan)
 }
@@ -119,7 +123,7 @@ pub(super) fn duration_s(plan: &[Planned], margin_s: f64) -> u64 {
     (end + margin_s).ceil() as u64
 }
 
-const FORM: &str = "SECOND FAULT [SECONDS], as `15 leader-kill 3`";
+const FORM: &str = "SECOND FAULT [SECONDS], such as `15 leader-kill 3`";
 
 /// Words with the columns where they begin, from 1.
 fn words(line: &str) -> Vec<(usize, &str)> {
@@ -172,24 +176,24 @@ mod tests {
         let reason = |text: &str| parse(text).expect_err(text);
         assert_eq!(
             reason("5 leader-kill\n  7 leader-kil 2"),
-            "line 2, column 5: there is no fault `leader-kil`; there are leader-kill, worker-kill, zookeeper-restart\n    7 leader-kil 2\n      ^"
+            "line 2, column 5: unknown fault `leader-kil`; the faults are leader-kill, worker-kill, zookeeper-restart\n    7 leader-kil 2\n      ^"
         );
         for (text, place, word) in [
-            ("soon leader-kill", "line 1, column 1:", "no number of seconds"),
-            ("-1 leader-kill", "line 1, column 1:", "no number of seconds"),
-            ("nan leader-kill", "line 1, column 1:", "no number of seconds"),
-            ("\n5", "line 2, column 1:", "a line is"),
-            ("5 leader-kill 1 2", "line 1, column 17:", "too much"),
-            ("5 leader-kill 0", "line 1, column 15:", "above 0"),
-            ("5 leader-kill\n4 worker-kill", "line 2, column 1:", "order of time"),
-            ("5 leader-kill 9\n8 leader-kill", "line 2, column 1:", "over at 14 s"),
-            ("119 leader-kill", "line 1, column 1:", "over at 122 s"),
+            ("soon leader-kill", "line 1, column 1:", "not a number of seconds"),
+            ("-1 leader-kill", "line 1, column 1:", "not a number of seconds"),
+            ("nan leader-kill", "line 1, column 1:", "not a number of seconds"),
+            ("\n5", "line 2, column 1:", "expected SECOND"),
+            ("5 leader-kill 1 2", "line 1, column 17:", "unexpected"),
+            ("5 leader-kill 0", "line 1, column 15:", "positive number"),
+            ("5 leader-kill\n4 worker-kill", "line 2, column 1:", "chronological order"),
+            ("5 leader-kill 9\n8 leader-kill", "line 2, column 1:", "until 14 s"),
+            ("119 leader-kill", "line 1, column 1:", "until 122 s"),
         ] {
             let told = reason(text);
             assert!(told.starts_with(place) && told.contains(word), "{text}: {told}");
         }
         assert!(reason("# only a remark").contains("no fault"));
         let many: String = (0..40).map(|i| format!("{i} worker-kill 1\n")).collect();
-        assert!(reason(&many).starts_with("line 33, column 1: a plan has no more"));
+        assert!(reason(&many).starts_with("line 33, column 1: a plan can have at most"));
     }
 }

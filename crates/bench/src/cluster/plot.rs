@@ -1,13 +1,14 @@
-//! Line charts as SVG: pure. Colours are classes, for the page to give.
+//! Renders line charts as SVG. Colors are CSS classes that the page defines. Performs no I/O.
 //!
-//! Invariant: what is drawn is within the frame, whatever the numbers are; a point without a value is a gap in its line.
+//! Invariant: everything is drawn within the frame, whatever the values are. A point without a value is a gap
+//! in its line.
 
 use std::fmt::Write;
 
 use super::html::escape;
 use super::numbers::number;
 
-/// Size of a chart, and of its frame within it.
+/// The width of a chart. The following constants give its height and margins.
 const WIDTH: f64 = 760.0;
 const HEIGHT: f64 = 300.0;
 const LEFT: f64 = 64.0;
@@ -15,7 +16,7 @@ const RIGHT: f64 = 16.0;
 const TOP: f64 = 54.0;
 const BOTTOM: f64 = 46.0;
 
-/// Lines over a common axis.
+/// A line chart with common axes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Chart {
     pub(super) title: String,
@@ -29,14 +30,14 @@ pub(super) struct Chart {
     pub(super) bands: Vec<(f64, f64)>,
 }
 
-/// A line; `None`: there is no value at this place.
+/// One line of a chart. `None` marks a missing value.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Series {
     pub(super) name: String,
     pub(super) points: Vec<(f64, Option<f64>)>,
 }
 
-/// From values to places.
+/// Maps values to coordinates.
 struct Scale {
     from: f64,
     to: f64,

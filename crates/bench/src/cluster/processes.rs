@@ -1,6 +1,7 @@
-//! A cluster of one's own: a keeper, JobManagers and TaskManagers, each a process of this program, on free ports, in one directory.
+//! Manages the benchmark's own cluster: a ZooKeeper server, JobManagers and TaskManagers, each a child
+//! process of this binary, on free ports, in one directory.
 //!
-//! Invariant: whatever ends the run, a panic or Ctrl-C as well, no process and no file of it is left.
+//! Invariant: no process or file is left behind, however the run ends, including by a panic or Ctrl-C.
 
 use std::fs::OpenOptions;
 use std::net::TcpListener;
@@ -14,7 +15,7 @@ use super::report::Process;
 use super::rest::program;
 use super::sink::Seen;
 
-/// What a process is.
+/// The role of a cluster process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Keeper,
@@ -22,7 +23,7 @@ pub(super) enum Role {
     TaskManager,
 }
 
-/// How many of each, and what they are told.
+/// The number of processes of each role, and their configuration.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     pub(super) job_managers: usize,
@@ -32,7 +33,7 @@ pub(super) struct Plan {
     pub(super) keys: Vec<String>,
 }
 
-/// One process over all its lives.
+/// One cluster process, across its restarts.
 struct Member {
     name: String,
     role: Role,
@@ -52,7 +53,7 @@ struct Life {
     began: Instant,
 }
 
-/// The processes.
+/// All processes of the benchmark's cluster.
 pub(super) struct Processes {
     members: Vec<Member>,
     directory: PathBuf,
@@ -127,7 +128,7 @@ impl Processes {
         if member.life.is_some() {
             return Ok(());
         }
-        let fail = |e: std::io::Error| format!("{} cannot be started: {e}", member.name);
+        let fail = |e: std::io::Error| format!("cannot start {}: {e}", member.name);
         let log = self.directory.join("logs").join(format!("{}.log", member.name));
         let log = OpenOptions::new().create(true).append(true).open(log).map_err(fail)?;
         let mut command = program()?;
@@ -202,8 +203,8 @@ impl Processes {
             if let Ok(Some(status)) = life.child.try_wait() {
                 let log = self.directory.join("logs").join(format!("{}.log", member.name));
                 let text = std::fs::read_to_string(&log).unwrap_or_default();
-                let last = text.lines().last().unwrap_or("it said nothing");
-                return Some(format!("{} has ended of itself with {status}: {last}", member.name));
+                let last = text.lines().last().unwrap_or("no log output");
+                return Some(format!("{} exited unexpectedly with {status}: {last}", member.name));
             }
         }
         None

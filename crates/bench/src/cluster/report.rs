@@ -1,19 +1,21 @@
-//! All that a run has found: what is kept as JSON, shown as text and HTML, and compared with the next run.
+//! The results of a benchmark run, which are stored as JSON, rendered as text and HTML, and compared with the
+//! next run.
 //!
-//! Invariant: what is not here was not measured. Options are `None` for that reason only, and `not_measured` says why.
+//! Invariant: a missing value was not measured. An `Option` is `None` only for that reason, and
+//! `not_measured` explains why.
 
 use serde::{Deserialize, Serialize};
 
 use super::consistency::{Replicas, Rows};
 use super::measure::{Availability, Figure, Latency, Second};
 
-/// The format of the JSON document. Runs of another one are not compared.
+/// The version of the JSON format. Reports of another version are not compared.
 pub(super) const VERSION: u32 = 1;
 
-/// Documents are no larger, bytes; what is read back as well.
+/// Maximum size of a report, for both writing and reading.
 pub(super) const MAX_BYTES: u64 = 8 << 20;
 
-/// A run.
+/// The results of one benchmark run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Report {
     /// [`VERSION`].
@@ -38,7 +40,7 @@ pub(super) struct Report {
     pub(super) not_measured: Vec<String>,
 }
 
-/// What was asked for. Only runs with the same settings are compared.
+/// The settings of a run. Only runs with the same settings are compared.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Settings {
     /// The cluster: processes of its own, or where it is.
@@ -64,7 +66,7 @@ pub(super) struct Settings {
     pub(super) job_configuration: Vec<String>,
 }
 
-/// What it ran on.
+/// The machine and build on which a run took place.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Environment {
     pub(super) processor: String,
@@ -90,7 +92,7 @@ pub(super) struct Environment {
     pub(super) others_percent: Option<f64>,
 }
 
-/// Where others use more than this of the processors, figures are of what they leave, percent.
+/// If other processes use more than this share of the CPU, the results reflect only the remaining capacity.
 const BUSY_PERCENT: f64 = 20.0;
 
 impl Environment {
@@ -101,14 +103,14 @@ impl Environment {
     }
 }
 
-/// One kind of load: as much as goes, and then at shares of that.
+/// The results of one workload: at maximum throughput, and at fractions of it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Stage {
     pub(super) maximum: Maximum,
     pub(super) levels: Vec<Level>,
 }
 
-/// As much as goes.
+/// The results at maximum throughput.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Maximum {
     pub(super) per_s: Figure,
@@ -117,7 +119,7 @@ pub(super) struct Maximum {
     pub(super) latency: Option<Latency>,
 }
 
-/// A load that was offered whatever became of it.
+/// The results at one open-loop load level.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Level {
     /// Of the maximum, percent.
@@ -146,7 +148,7 @@ impl Level {
     }
 }
 
-/// What happened under faults.
+/// The results under fault injection.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Faulted {
     pub(super) offered_per_s: f64,
@@ -158,7 +160,7 @@ pub(super) struct Faulted {
     pub(super) timeline: Vec<Second>,
 }
 
-/// A fault as it happened.
+/// An injected fault, and the recovery from it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Event {
     pub(super) fault: String,
@@ -176,7 +178,7 @@ pub(super) struct Event {
     pub(super) restarted: Option<u64>,
 }
 
-/// What a process used, over all its lives.
+/// The resource usage of a process, across its restarts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Process {
     pub(super) name: String,

@@ -1,7 +1,8 @@
-//! A load of requests at ZooKeeper: as many as go, or an open loop.
+//! The ZooKeeper load generator: at maximum throughput, or as an open loop.
 //!
-//! Invariant: the time at which a request of an open loop is due is fixed before it is sent, and its latency counts from there. The sender
-//! does not wait for answers; a thread beside it reads them. The server answers in order, so that the n-th answer is that of the n-th request.
+//! Invariant: in an open loop, each request's send time is fixed in advance, and its latency is measured from
+//! that time. The sender does not wait for responses; a separate thread reads them. The server responds in
+//! order, so the n-th response belongs to the n-th request.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -15,18 +16,18 @@ use streamkeeper_zk_client::proto::{ConnectRequest, Request};
 use super::histogram::Histogram;
 use super::measure::{Figure, Latency, SLICES};
 
-/// Requests under way where as many as go are to be answered.
+/// Number of outstanding requests when maximum throughput is measured.
 const UNDER_WAY: usize = 256;
 
-/// Bytes of the znode.
+/// The payload of the znode.
 const DATA: [u8; 100] = [b'x'; 100];
 
-/// How long a server may take for the first answer, and for those that are still out in the end.
+/// Timeout for the first response, and for the responses that are outstanding at the end.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A znode to be written and read. It goes with its session.
+/// The ephemeral znode that the benchmark writes and reads.
 pub(super) struct Target {
     server: String,
     path: String,
@@ -34,7 +35,7 @@ pub(super) struct Target {
     client: Client,
 }
 
-/// What was measured.
+/// The measured throughput and latency.
 #[derive(Debug, Clone)]
 pub(super) struct Answers {
     pub(super) per_s: Figure,
@@ -99,7 +100,7 @@ impl Target {
             stream.read_exact(&mut length)?;
             let length = u32::from_be_bytes(length);
             if length > 1 << 10 {
-                return Err(std::io::Error::other("the answer to the first packet is none"));
+                return Err(std::io::Error::other("invalid response to the connect request"));
             }
             stream.read_exact(&mut vec![0; length as usize])?;
             Ok(stream)
@@ -206,7 +207,7 @@ impl Target {
                     std::thread::sleep(due(sent).saturating_duration_since(Instant::now()));
                 }
             }
-            let read = reader.join().map_err(|_| "the thread that reads answers has panicked".to_owned())?;
+            let read = reader.join().map_err(|_| "the response reader thread panicked".to_owned())?;
             let (answers, window, arrived, missing) = read?;
             answers.refused(&self.server)?;
             // Both halves are one socket.
@@ -216,7 +217,7 @@ impl Target {
     }
 }
 
-/// Counts answers in what comes over a connection.
+/// Counts the responses on a connection.
 #[derive(Default)]
 struct AnswerReader {
     bytes: Vec<u8>,
@@ -261,13 +262,13 @@ impl AnswerReader {
         match self.errors {
             (0, _) => Ok(()),
             (count, err) => {
-                Err(format!("ZooKeeper at {server} refused {count} requests, the last with error {err}"))
+                Err(format!("ZooKeeper at {server} rejected {count} requests, the last with error {err}"))
             }
         }
     }
 }
 
-/// Latencies of a window and of its parts.
+/// The latency histograms of a measurement window and of its slices.
 struct WindowOf {
     from: Instant,
     measured: Duration,

@@ -1,4 +1,5 @@
-//! What is asked of the cluster: by REST of any of its JobManagers, and scripts by `streamkeeper run`.
+//! The benchmark's cluster client: sends REST requests to any JobManager, and submits scripts with
+//! `streamkeeper run`.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -10,13 +11,13 @@ use streamkeeper_cli::{Failure, rest_client};
 use streamkeeper_dataflow::config::Config;
 use streamkeeper_net::blocking::Method;
 
-/// How long a JobManager may take for an answer.
+/// Timeout of a request to a JobManager.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers are no larger, bytes.
+/// Maximum size of a response.
 const MAX_ANSWER_BYTES: usize = 4 << 20;
 
-/// A way to the cluster.
+/// A REST client for the cluster under test.
 pub(super) struct Rest {
     way: rest_client::Rest,
     /// `host:port` of each JobManager.
@@ -38,15 +39,15 @@ impl Rest {
     fn send(&self, method: &Method, address: &str, path: &str) -> Result<Value, String> {
         let answer = self.way.ask(address, method, path, None);
         let answer =
-            answer.map_err(|e| format!("the JobManager at {address} does not answer: {}", e.reason))?;
+            answer.map_err(|e| format!("the JobManager at {address} does not respond: {}", e.reason))?;
         if !answer.status.is_success() {
-            return Err(format!("the JobManager at {address} refused with {}", answer.said()));
+            return Err(format!("the JobManager at {address} responded with {}", answer.said()));
         }
         if answer.body.is_empty() {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&answer.body)
-            .map_err(|_| format!("what answers at {address} is not a JobManager's REST API"))
+            .map_err(|_| format!("the server at {address} is not a JobManager's REST API"))
     }
 
     /// The answer of any.
@@ -60,7 +61,7 @@ impl Rest {
     }
 
     fn any(&self, ask: impl Fn(&str) -> Result<Value, String>) -> Result<Value, String> {
-        let mut last = "there is no JobManager to ask".to_owned();
+        let mut last = "no JobManager address is known".to_owned();
         for address in &self.addresses {
             match ask(address) {
                 Ok(answer) => return Ok(answer),
@@ -112,11 +113,13 @@ impl Rest {
             if done.status.success() {
                 let answer: Value = serde_json::from_slice(&done.stdout).unwrap_or_default();
                 let id = answer.get("jobid").and_then(Value::as_str);
-                return id.map(str::to_owned).ok_or_else(|| "`run` told no id of a job".to_owned());
+                return id
+                    .map(str::to_owned)
+                    .ok_or_else(|| "`streamkeeper run` printed no job id".to_owned());
             }
             last = String::from_utf8_lossy(&done.stderr).trim().trim_start_matches("error: ").to_owned();
         }
-        Err(format!("the job cannot be submitted: {last}"))
+        Err(format!("cannot submit the job: {last}"))
     }
 }
 

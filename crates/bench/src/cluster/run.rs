@@ -1,4 +1,4 @@
-//! A run as its user sees it: what it is at, how far it is, and that it stops when it is told to.
+//! Progress display and Ctrl-C handling for a benchmark run.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use streamkeeper_cli::Failure;
 
-/// How often it is seen whether the run is to stop.
+/// How often the run checks for an interrupt.
 const STEP: Duration = Duration::from_millis(20);
 
-/// How far a run is.
+/// The progress of a benchmark run.
 pub(super) struct Run {
     stop: Arc<AtomicBool>,
     bar: Option<ProgressBar>,
@@ -24,7 +24,7 @@ impl Run {
         let stop = Arc::new(AtomicBool::new(false));
         let told = stop.clone();
         streamkeeper_node::signals::on_end(move || told.store(true, Ordering::Relaxed))
-            .map_err(|e| Failure::job(format!("cannot wait for signals: {e}")))?;
+            .map_err(|e| Failure::job(format!("cannot install signal handlers: {e}")))?;
         let bar = std::io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::new(estimate_s);
             if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos:>3} of about {len} s  {msg}") {
@@ -47,7 +47,9 @@ impl Run {
     /// A failure if it is to stop.
     pub(super) fn check(&self) -> Result<(), Failure> {
         if self.stop.load(Ordering::Relaxed) {
-            return Err(Failure::job("interrupted: what was started is ended, and no report was written"));
+            return Err(Failure::job(
+                "interrupted: everything that the benchmark started was stopped, and no report was written",
+            ));
         }
         self.tick();
         Ok(())

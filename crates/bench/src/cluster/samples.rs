@@ -1,4 +1,4 @@
-//! A report for tests.
+//! A sample benchmark report for tests.
 
 use super::consistency::{Replicas, Rows};
 use super::measure::{Availability, Figure, Latency, Second};

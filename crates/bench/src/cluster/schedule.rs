@@ -1,11 +1,11 @@
-//! When sampled rows were due and when they arrived: pure.
+//! The scheduled and actual arrival times of sampled rows. Performs no I/O.
 //!
-//! Invariant: row `n` of a load of `per_s` rows a second is due `n / per_s` after it began, whatever became of others; of rows that arrive twice
-//! the first arrival counts. Every `every`-th row is sampled.
+//! Invariant: at `per_s` rows per second, row `n` is due `n / per_s` seconds after the start, regardless of
+//! other rows. If a row arrives twice, the first arrival counts. One row in `every` is sampled.
 
 use std::collections::BTreeMap;
 
-/// Of a load no more rows than these are kept.
+/// Maximum number of sampled rows per load.
 pub(super) const MAX_SAMPLES: usize = 1_000_000;
 
 /// A row that has arrived at the sink.
@@ -26,7 +26,7 @@ impl Arrival {
     }
 }
 
-/// All that have arrived, by their number.
+/// All arrivals, by row number.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Arrivals {
     rows: BTreeMap<u64, Arrival>,
@@ -63,7 +63,7 @@ impl Arrivals {
     }
 }
 
-/// Which rows are due when.
+/// The time at which each row is due.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Schedule {
     /// When row 0 was due, epoch ms.

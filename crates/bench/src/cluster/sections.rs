@@ -1,6 +1,7 @@
-//! A report as sections that text and page have in common: sentences, a table, plots. Pure.
+//! Structures a benchmark report into sections (prose, a table and charts) that the text and HTML renderers
+//! share. Performs no I/O.
 //!
-//! Invariant: whoever reads a section needs nothing else to know what its figures are and how they were measured.
+//! Invariant: each section is self-contained: it explains what its results are and how they were measured.
 
 use streamkeeper_cli::output::numbers::count;
 
@@ -12,7 +13,7 @@ use super::plot::Chart;
 use super::report::{Faulted, Report, Stage, ranges};
 use super::{about, charts};
 
-/// A part of the report.
+/// One section of the report.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Section {
     pub(super) title: String,
@@ -70,8 +71,8 @@ pub(super) fn sections(report: &Report, comparison: &Comparison) -> Vec<Section>
 
 fn summary(report: &Report) -> Section {
     let build = &report.environment.build;
-    let mut section = Section::new("In short").say(format!(
-        "Begun {}, took {} s, on {} cores, {build} build. Cluster: {}.",
+    let mut section = Section::new("Summary").say(format!(
+        "Started {}, took {} s, on {} cores, {build} build. Cluster: {}.",
         report.began,
         number(report.wall_s),
         report.environment.cores,
@@ -79,20 +80,22 @@ fn summary(report: &Report) -> Section {
     ));
     if build != "release" {
         section = section.say(
-            "This is a debug build, which is many times slower than a release build: its figures mean nothing.",
+            "This is a debug build, which is many times slower than a release build: its results are \
+             meaningless.",
         );
     }
     if let Some(busy) = report.environment.busy() {
         section = section.say(format!(
-            "Other processes used up to {busy:.0} % of the processors before or during the run. The figures show what the rest could do, and will vary."
+            "Other processes used up to {busy:.0} % of the CPU before or during the run. The results \
+             reflect the remaining capacity, and will vary."
         ));
     }
-    section = section.table(&["figure", "value", "what it is"]);
+    section = section.table(&["figure", "value", "description"]);
     if let Some(stage) = &report.stream {
         section.row([
             "throughput".into(),
             format!("{} rows/s", figure(stage.maximum.per_s)),
-            "rows per second that reached the sink, with a source as fast as the job takes them".into(),
+            "rows per second that reached the sink, with an unthrottled source".into(),
         ]);
         half_load(&mut section, "row", stage);
     }
@@ -109,16 +112,16 @@ fn summary(report: &Report) -> Section {
             "availability".into(),
             format!("{} %", percent(faulted.availability.percent)),
             format!(
-                "seconds of {} whose probe row was at the sink within {} s, {}",
+                "share of {} seconds whose probe row reached the sink within {} s, {}",
                 faulted.availability.seconds,
                 PROBE_WITHIN_MS / 1000,
                 match faulted.events.len() as u64 {
                     0 => "without any fault".to_owned(),
-                    faults => format!("while {} happened", several(faults, "fault")),
+                    faults => format!("with {} injected", several(faults, "fault")),
                 }
             ),
         ]),
-        None => section.row(["availability".into(), "not measured".into(), "no faults were made".into()]),
+        None => section.row(["availability".into(), "not measured".into(), "no faults were injected".into()]),
     }
     match &report.rows {
         Some(rows) => section.row([
@@ -161,8 +164,9 @@ const LEVELS: [&str; 10] = [
     "CPU cores",
 ];
 
-const OPEN_LOOP: &str = "The load is an open loop: each is sent at a time fixed beforehand, and its latency counts from then, so that a stall shows up in \
-     full. A warm-up before each case is left out. The column “per s and ms” is throughput divided by the p50 latency.";
+const OPEN_LOOP: &str = "The load is an open loop: each item is sent at a time fixed in advance, and its latency is measured \
+ from that time, so stalls show up in full. A warm-up before each case is excluded. The column “per \
+ s and ms” is throughput divided by the p50 latency.";
 
 fn levels(mut section: Section, stage: &Stage) -> Section {
     section = section.table(&LEVELS);
@@ -183,13 +187,15 @@ fn levels(mut section: Section, stage: &Stage) -> Section {
         ]);
     }
     if stage.levels.iter().any(|level| !level.is_borne()) {
-        section = section.say("* The system could not keep up: less than 95 % arrived in the measured time, or something never did. \
-             The latencies then show how far it had fallen behind.");
+        section = section.say(
+            "* The system could not keep up: less than 95 % arrived in the measurement window, or some \
+         never arrived. The latencies then show how far it had fallen behind.",
+        );
     }
     let missing: u64 = stage.levels.iter().map(|level| level.missing).sum();
     if missing > 0 {
         section = section.say(format!(
-            "{} never came back; each counts with the time that it was waited for.",
+            "{} never arrived; each is counted with the time that the benchmark waited for it.",
             count(missing)
         ));
     }
@@ -199,38 +205,37 @@ fn levels(mut section: Section, stage: &Stage) -> Section {
 fn stream(report: &Report, stage: &Stage) -> Section {
     let way = match report.settings.sink.as_str() {
         "print" => {
-            "A source makes rows. They are partitioned by key over both TaskManagers, counted in keyed state, and printed by a sink. \
-             A row's latency runs from when it was due to when the printed line was read."
+            "A source generates rows. They are partitioned by key over both TaskManagers, counted in \
+             keyed state, and printed by a sink. A row's latency runs from when it was due to when \
+             the printed line was read."
         }
         _ => {
-            "A source makes rows. They are partitioned by key and counted in keyed state; sampled rows also go into exactly-once files. A row has \
-             arrived when its file is committed, so its latency includes the wait for the next checkpoint. “Achieved” counts the rows \
-             that were due in the measured time and arrived."
+            "A source generates rows. They are partitioned by key and counted in keyed state; \
+             sampled rows also go into exactly-once files. A row has arrived when its file is \
+             committed, so its latency includes the wait for the next checkpoint. “Achieved” counts \
+             the rows that were due in the measurement window and arrived."
         }
     };
     let section = Section::new("Rows through a job")
         .say(way)
         .say(format!(
-            "At most {} rows/s (± is half the range over five parts of the measured time). {}",
+            "At most {} rows/s (± is half the range over five slices of the measurement window). {}",
             figure(stage.maximum.per_s),
             per_cpu(stage, "rows")
         ))
         .say(OPEN_LOOP)
         .say("At low load a row waits in the exchange for others to fill a buffer, up to execution.buffer-timeout.interval (100 ms by default); its latency includes that.");
     let mut section = levels(section, stage);
-    section.plots.push(charts::curve("Latency of a row by load", "rows offered a second", stage));
+    section.plots.push(charts::curve("Latency of a row by load", "offered rows per second", stage));
     section
 }
 
 fn per_cpu(stage: &Stage, what: &str) -> String {
     match stage.maximum.per_cpu_s {
         Some(per_s) => {
-            format!(
-                "That is {} {what} for each second of CPU time of all processes of the cluster.",
-                number(per_s)
-            )
+            format!("That is {} {what} per CPU second, over all processes of the cluster.", number(per_s))
         }
-        None => "The CPU time of the cluster's processes cannot be seen from here.".into(),
+        None => "The CPU time of the cluster's processes is not available from this machine.".into(),
     }
 }
 
@@ -242,7 +247,7 @@ fn zookeeper(stage: &Stage) -> Section {
         .say(format!("At most {} requests/s (± as above). {}", figure(stage.maximum.per_s), per_cpu(stage, "requests")))
         .say(OPEN_LOOP);
     let mut section = levels(section, stage);
-    section.plots.push(charts::curve("Latency of a request by load", "requests offered a second", stage));
+    section.plots.push(charts::curve("Latency of a request by load", "offered requests per second", stage));
     section
 }
 
@@ -343,7 +348,8 @@ fn replicas(replicas: &Replicas) -> (String, String) {
         Replicas::Compared { servers, zxids, equal, percent: share } => (
             format!("{} %", percent(*share)),
             format!(
-                "digests of {servers} servers are equal at {equal} of the {zxids} zxids that more than one told of"
+                "the digests of {servers} servers match at {equal} of the {zxids} zxids that more \
+                 than one server reported"
             ),
         ),
     }

@@ -1,4 +1,4 @@
-//! The other end of the load: rows as they arrive, from what TaskManagers print, or from files as they are committed.
+//! Collects the rows that reach the benchmark's sink, from TaskManager output or from committed files.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::{BufRead, BufReader, Read};
@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::jobs::{filed, printed};
 use super::schedule::{Arrival, Arrivals};
 
-/// How often a directory is looked into.
+/// How often the output directory is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// Microseconds since 1970.
@@ -19,7 +19,7 @@ pub(super) fn now_us() -> i64 {
     i64::try_from(now.as_micros()).unwrap_or(i64::MAX)
 }
 
-/// What has arrived, by the load's name. Loads that nobody expects are dropped.
+/// The arrived rows, by load name. Rows of unknown loads are dropped.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Seen(Arc<Mutex<HashMap<String, Arrivals>>>);
 
@@ -87,7 +87,7 @@ impl Seen {
     }
 }
 
-/// Keeps a directory being looked into.
+/// Polls a directory until it is dropped.
 pub(super) struct Following(Arc<AtomicBool>);
 
 impl Drop for Following {

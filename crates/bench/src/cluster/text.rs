@@ -1,8 +1,8 @@
-//! The report for a terminal: pure.
+//! Renders the benchmark report as plain text. Performs no I/O.
 
 use super::sections::Section;
 
-/// Lines of sentences are no longer.
+/// The width at which prose is wrapped.
 const WIDTH: usize = 110;
 
 /// All sections as text.

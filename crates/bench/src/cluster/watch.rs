@@ -1,4 +1,5 @@
-//! A steady load while processes are killed; and beside it a bounded job whose output is checked.
+//! The benchmark's fault phase: applies a steady load while processes are killed, and runs a bounded job
+//! whose output is verified.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,23 +17,23 @@ use super::rest::{Rest, program};
 use super::schedule::Schedule;
 use super::sink::{committed, now_us};
 
-/// Share of the maximum that is offered, percent.
+/// The offered load, as a share of the maximum throughput.
 const SHARE_PERCENT: f64 = 25.0;
 
-/// How long the checked job may take after its input has ended.
+/// How long the verified job may take to finish after its input has ended.
 const CHECK_WITHIN: Duration = Duration::from_secs(60);
 
-/// Output that is larger is not compared, bytes.
+/// Maximum size of output that is compared.
 const MAX_OUTPUT_BYTES: u64 = 256 << 20;
 
-/// What happens to a process, and when it does.
+/// A scheduled action: kill a process, or restart it.
 enum Due {
     Strike(Planned),
     /// The process is started again; of the event with this number.
     Back(usize, usize),
 }
 
-/// Who led before a leader was killed, of the event with this number.
+/// A killed leader whose successor is still awaited: the fault's index, the old epoch, and the time.
 struct Vacancy {
     event: usize,
     epoch: u64,
@@ -64,7 +65,7 @@ impl Bench {
         let arrivals = self.end(load)?;
         let offered_per_s = per_s as f64;
         let schedule = Schedule::of(&arrivals, offered_per_s, every)
-            .ok_or_else(|| Failure::job("no row arrived in the watched time"))?;
+            .ok_or_else(|| Failure::job("no row arrived during the steady-load phase"))?;
         let measured = measure::rows(&arrivals, &schedule, window, given_up_ms);
         for at in 0..events.len() {
             let time = |event: &Event| from_ms + (event.at_s * 1000.0) as i64;
@@ -137,7 +138,7 @@ impl Bench {
                             // Nobody leads just now: it waits, for a while.
                             None if time.elapsed() < PATIENCE => due.push((time, Due::Strike(planned))),
                             None => self.not_measured.push(format!(
-                                "{} at {} s: there was no such process at that time",
+                                "{} at {} s: no such process was running at that time",
                                 planned.fault.name(),
                                 planned.at_s
                             )),
@@ -169,7 +170,7 @@ impl Bench {
 
     /// Waits for the checked job, and compares what it has committed with a run in one process.
     fn checked(&mut self, job: &str, rows: u64, output: &Path) -> Result<Result<Rows, String>, Failure> {
-        self.run.stage("the output beside that of an undisturbed run");
+        self.run.stage("comparing the output with an undisturbed run");
         let ended = self.run.until(CHECK_WITHIN, || {
             let (state, error) = self.rest.state(job).unwrap_or_default();
             Ok(is_over(&state).then_some((state, error)))
@@ -178,11 +179,11 @@ impl Bench {
         match ended {
             Some((state, _)) if state == "FINISHED" => {}
             Some((state, error)) => {
-                return Ok(Err(format!("the job has ended as {state}: {}", error.unwrap_or_default())));
+                return Ok(Err(format!("the job ended as {state}: {}", error.unwrap_or_default())));
             }
             None => {
                 return Ok(Err(format!(
-                    "the job was not at its end {} s after its input",
+                    "the job had not finished {} s after the end of its input",
                     CHECK_WITHIN.as_secs()
                 )));
             }

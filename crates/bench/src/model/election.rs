@@ -1,7 +1,8 @@
-//! Who leads, and how soon after a leader's death: pure.
+//! Models leader election: who wins, and how long a failover takes. Performs no I/O.
 //!
-//! Two elections: that of candidates by a latch in ZooKeeper (first come), and that of ZooKeeper's servers among themselves (fast
-//! leader election: the vote with the highest epoch, then zxid, then id wins once a quorum has it).
+//! It covers two elections: the leader latch recipe in ZooKeeper (first come, first served), and Fast Leader
+//! Election among ZooKeeper's servers (the vote with the highest epoch, then zxid, then id wins once it has a
+//! quorum).
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use streamkeeper_cli::zookeeper_probe::negotiated;
 use super::sheet::Line;
 use super::zab::Ensemble;
 
-/// A server's vote for itself. Votes are ordered as servers order them.
+/// A server's vote for itself. Votes are ordered as ZooKeeper orders them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Vote {
     pub(super) epoch: u32,
@@ -34,7 +35,9 @@ impl FromStr for Vote {
             let vote = Vote { epoch: epoch.parse().ok()?, zxid, id: id.parse().ok()? };
             (parts.next().is_none() && vote.id > 0).then_some(vote)
         };
-        parse().ok_or_else(|| "a vote is epoch:zxid:id, the id from 1 to 255, as 1:0x100000007:3".to_owned())
+        parse().ok_or_else(|| {
+            "a vote must be epoch:zxid:id, with an id from 1 to 255, such as 1:0x100000007:3".to_owned()
+        })
     }
 }
 
@@ -61,7 +64,7 @@ pub(super) fn fencing(rtt: f64, commit: f64) -> f64 {
 }
 
 pub(super) fn article_lines(servers: usize, rounds: u32) -> Vec<Line> {
-    let note = "takes an election for a draw; it is none";
+    let note = "treats an election as a random draw, which it is not";
     vec![Line::number(
         format!("P(k) = 1 - (1 - 1/n)^k, k = {rounds}"),
         Some(article(servers, rounds)),
@@ -70,7 +73,7 @@ pub(super) fn article_lines(servers: usize, rounds: u32) -> Vec<Line> {
     )]
 }
 
-/// What the lines are made from, besides the ensemble.
+/// The inputs of the election model, besides the ensemble.
 pub(super) struct Given {
     pub(super) rtt: f64,
     pub(super) rounds: u32,
@@ -86,22 +89,22 @@ pub(super) fn corrected_lines(ensemble: &Ensemble, given: &Given) -> Vec<Line> {
     let ms = |duration: Duration| Some(duration.as_secs_f64() * 1000.0);
     let next = match usize::try_from(given.rounds) {
         Ok(deaths) if deaths < servers => format!("candidate {}", deaths + 1),
-        _ => "nobody, until one comes back behind all others".to_owned(),
+        _ => "none, until a candidate rejoins at the end of the queue".to_owned(),
     };
     let winner = match elected(&given.votes, servers) {
         Some(vote) => format!("server {} (epoch {}, zxid {:#x})", vote.id, vote.epoch, vote.zxid),
-        None => format!("nobody: {} of {servers} servers are no quorum", given.votes.len()),
+        None => format!("none: {} of {servers} servers are not a quorum", given.votes.len()),
     };
     vec![
         Line::text(
             "latch, leads first",
             "candidate 1",
-            "the lowest sequence number: first come, and with certainty",
+            "the lowest sequence number: first come, first served, deterministically",
         ),
         Line::text(
             format!("latch, leads after {} deaths", given.rounds),
             next,
-            "each waits for the one before it",
+            "each candidate waits for its predecessor",
         ),
         Line::number(
             "deposed by fencing = 2.5*RTT + commit",
@@ -114,7 +117,7 @@ pub(super) fn corrected_lines(ensemble: &Ensemble, given: &Given) -> Vec<Line> {
             "deposed by its session, at least 2/3*timeout",
             ms(least),
             "ms",
-            "a machine that is gone, or cut off",
+            "a host that is down or partitioned",
         ),
         Line::number("deposed by its session, at most timeout + tick", ms(most), "ms", ""),
         Line::text("ensemble, max (epoch, zxid, id) of a quorum", winner, "so no committed write is lost"),

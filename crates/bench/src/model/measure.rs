@@ -1,4 +1,4 @@
-//! A server beside the models.
+//! Measures a real ZooKeeper server, for comparison with the models.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,10 @@ use streamkeeper_zk_client::client::Error;
 
 use super::sheet::Line;
 
-/// What a session is asked for: that of a cluster.
+/// The requested session timeout, which is the same as a cluster's.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a watch may take.
+/// How long to wait for a watch notification.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The latency of writes, beside that of reads.
@@ -25,12 +25,12 @@ pub(super) fn zab(server: &str) -> Result<Vec<Line>, Error> {
         line(
             format!("read, median of {}", zookeeper_probe::SAMPLES),
             read,
-            "answered from memory: the round trip to the server",
+            "served from memory: the round trip to the server",
         ),
         line(format!("write, median of {}", zookeeper_probe::SAMPLES), write, ""),
         line("write, fastest".into(), writes.first().copied().unwrap_or(0.0), ""),
         line("write, slowest".into(), writes.last().copied().unwrap_or(0.0), ""),
-        line("commit = write - read".into(), (write - read).max(0.0), "beside the model's commit"),
+        line("commit = write - read".into(), (write - read).max(0.0), "compare with the model's commit"),
     ])
 }
 
@@ -53,7 +53,8 @@ pub(super) fn election(server: &str) -> Result<Vec<Line>, Error> {
     first.close()?;
     second.close()?;
     taken.sort_by(f64::total_cmp);
-    let note = "from the deletion of the lowest sequence number until the next one is told, median of 5";
+    let note =
+        "from the deletion of the lowest sequence number until the next candidate is notified, median of 5";
     let asked = SESSION_TIMEOUT.as_millis();
     let granted = granted.as_secs_f64() * 1000.0;
     Ok(vec![

@@ -1,6 +1,8 @@
-//! `streamkeeper model`: formulas that are often told of ZooKeeper, those that hold, and what a server measures beside them.
+//! `streamkeeper model`: commonly quoted formulas about ZooKeeper, their corrected versions, and measurements
+//! of a real server.
 //!
-//! - `zab`, `election`, `znode`: the models (pure); `sheet`: how they are shown; `measure`: a server beside them
+//! - `zab`, `election`, `znode`: the models (no I/O); `sheet`: their output; `measure`: measurements of a
+//!   server
 
 mod election;
 mod measure;
@@ -20,7 +22,7 @@ use self::election::Vote;
 use self::sheet::Sheet;
 use self::zab::Ensemble;
 
-/// Ids of servers end here.
+/// The highest server id.
 const MAX_SERVERS: usize = 255;
 
 /// What `streamkeeper model` is asked to do.
@@ -99,13 +101,13 @@ struct ZnodeArgs {
 fn milliseconds(text: &str) -> Result<f64, String> {
     let value: Option<f64> = text.parse().ok();
     let value = value.filter(|value| (0.0..=86_400_000.0).contains(value));
-    value.ok_or_else(|| "give milliseconds, from 0 to 86400000".to_owned())
+    value.ok_or_else(|| "expected milliseconds, from 0 to 86400000".to_owned())
 }
 
 impl EnsembleArgs {
     fn ensemble(&self) -> Result<Ensemble, Failure> {
         if !(1..=MAX_SERVERS).contains(&self.servers) {
-            return Err(Failure::usage(format!("--servers is between 1 and {MAX_SERVERS}")));
+            return Err(Failure::usage(format!("--servers must be between 1 and {MAX_SERVERS}")));
         }
         Ensemble::new(self.servers, &self.rtt, &self.fsync).map_err(Failure::usage)
     }
@@ -133,7 +135,7 @@ pub(crate) fn run(args: &ModelArgs) -> Result<(), Failure> {
         };
         lines
             .map(|lines| (server.clone(), lines))
-            .map_err(|error| format!("nothing was measured at {server}: {error}"))
+            .map_err(|error| format!("cannot measure {server}: {error}"))
     });
     let (measured, failed) = match measured {
         Some(Ok(lines)) => (Some(lines), None),
@@ -182,7 +184,7 @@ fn election(args: &ElectionArgs) -> Result<Sheet, Failure> {
     ids.sort_unstable();
     ids.dedup();
     if ids.len() < votes.len() || votes.len() > servers {
-        return Err(Failure::usage(format!("--votes: at most one of each of the {servers} servers")));
+        return Err(Failure::usage(format!("--votes: at most one vote for each of the {servers} servers")));
     }
     let duration = |ms: f64| Duration::from_secs_f64(ms / 1000.0);
     let given = election::Given {
@@ -206,7 +208,7 @@ fn election(args: &ElectionArgs) -> Result<Sheet, Failure> {
 
 fn znode(args: &ZnodeArgs) -> Result<Sheet, Failure> {
     if !streamkeeper_zk_client::path::is_valid(&args.name) {
-        return Err(Failure::usage(format!("--name: {:?} is no path of a znode", args.name)));
+        return Err(Failure::usage(format!("--name: {:?} is not a valid znode path", args.name)));
     }
     Ok(Sheet {
         model: "znode",

@@ -1,8 +1,8 @@
-//! What a model says: lines of a formula and its value, as text or JSON.
+//! Renders a model's formulas and their values as text or JSON.
 
 use serde_json::{Value, json};
 
-/// A formula and what comes out of it.
+/// A formula and its value.
 #[derive(Debug, Clone)]
 pub(super) struct Line {
     formula: String,
@@ -11,7 +11,7 @@ pub(super) struct Line {
     note: &'static str,
 }
 
-/// All that is said of a model.
+/// The complete output of one model.
 #[derive(Debug)]
 pub(super) struct Sheet {
     pub(super) model: &'static str,

@@ -1,11 +1,12 @@
-//! How long a write takes in an ensemble: pure.
+//! Models the write latency of a ZooKeeper ensemble. Performs no I/O.
 //!
-//! The leader sends a proposal to all followers and logs it itself meanwhile; whoever has it on disk acknowledges; the write is
-//! committed with the acknowledgement that makes the quorum (Junqueira, Reed, Serafini: Zab, DSN 2011; ZooKeeper's `Leader`).
+//! The leader sends a proposal to all followers, and logs it concurrently. Each server acknowledges once the
+//! proposal is on its disk, and the write commits with the acknowledgement that completes the quorum
+//! (Junqueira, Reed, Serafini: Zab, DSN 2011; ZooKeeper's `Leader`).
 
 use super::sheet::Line;
 
-/// An ensemble as it is modelled. Milliseconds all.
+/// The modelled ensemble. All times are in milliseconds.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Ensemble {
     /// What the leader's disk takes to make a write durable.
@@ -83,7 +84,7 @@ pub(super) fn article(servers: usize, rtt: f64) -> Option<f64> {
 }
 
 pub(super) fn article_lines(ensemble: &Ensemble, rtt: f64) -> Vec<Line> {
-    let note = "falls with every server that is added, and knows no disk; divides by zero for n = 1";
+    let note = "decreases with every added server, ignores the disk, and divides by zero for n = 1";
     vec![Line::number("T = 2n/(n-1)*R", article(ensemble.servers(), rtt), "ms", note)]
 }
 
@@ -93,12 +94,12 @@ pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<Line> {
     let needed = quorum - 1;
     vec![
         Line::number("quorum, q = floor(n/2) + 1", count(quorum), "servers", ""),
-        Line::number("failures that it survives, n - q", count(servers - quorum), "servers", ""),
+        Line::number("tolerated failures, n - q", count(servers - quorum), "servers", ""),
         Line::number(
             "commit = q-th smallest of F_leader and RTT_i + F_i",
             Some(commit),
             "ms",
-            "the leader's fsync goes on beside the followers', and counts as one of the q",
+            "the leader's fsync runs concurrently with the followers', and counts as one of the q",
         ),
         Line::number(
             format!("bound = F_leader + k-th fastest RTT_i + F_i, k = q - 1 = {needed}"),
@@ -114,13 +115,13 @@ pub(super) fn corrected_lines(ensemble: &Ensemble) -> Vec<Line> {
             ),
             ensemble.expected_follower(),
             "ms",
-            "when the time of an fsync scatters exponentially around its mean",
+            "if fsync times are exponentially distributed",
         ),
         Line::number(
-            "writes one after the other = 1000/commit",
+            "sequential writes = 1000/commit",
             (commit > 0.0).then(|| 1000.0 / commit),
             "/s",
-            "of one client that waits for each, beside the leader; more under way at once share an fsync",
+            "for one synchronous client next to the leader; concurrent writes share an fsync",
         ),
     ]
 }

@@ -1,10 +1,10 @@
-//! What a znode is: pure.
+//! Models the structure and size of a znode. Performs no I/O.
 
 use streamkeeper_zk_client::proto::StatPersisted;
 
 use super::sheet::Line;
 
-/// The largest request that servers take unless `jute.maxbuffer` says otherwise.
+/// The largest request that servers accept with the default `jute.maxbuffer`.
 const MAX_REQUEST_BYTES: usize = 0xf_ffff;
 
 /// Bytes of a znode in a snapshot: path and data with their lengths, the number of its ACL, and its stat.
@@ -22,7 +22,7 @@ pub(super) fn article_lines() -> Vec<Line> {
     vec![Line::text(
         "ZNode",
         tuple,
-        "two of the five are no properties of a znode, and its versions are missing",
+        "two of the five are not properties of a znode, and its versions are missing",
     )]
 }
 
@@ -38,20 +38,20 @@ pub(super) fn corrected_lines(path: &str, data: usize) -> Vec<Line> {
         Line::text(
             "ephemeral",
             "ephemeralOwner != 0",
-            "no flag, but the session that the znode ends with; it has no children",
+            "not a flag, but the session that owns the znode; it cannot have children",
         ),
         Line::text(
             "sequence",
             sequential(path, 7),
-            "a way to create: the name gets ten digits, and the znode knows nothing of it",
+            "a create mode: the name gets a ten-digit suffix, and the znode does not record it",
         ),
-        Line::text("also", "container, TTL", "deleted when empty, or when empty and untouched for so long"),
+        Line::text("also", "container, TTL", "deleted when empty, or when empty and unmodified for the TTL"),
         Line::number("bytes in a snapshot = 16 + path + data + 60", Some(bytes as f64), "bytes", ""),
         Line::number(
             "data, at most",
             Some((MAX_REQUEST_BYTES - path.len().min(MAX_REQUEST_BYTES)) as f64),
             "bytes",
-            "jute.maxbuffer less path and header; for coordination, kilobytes",
+            "jute.maxbuffer minus path and header; for coordination, use kilobytes",
         ),
     ]
 }

@@ -1,4 +1,5 @@
-//! An engine that runs scripts, each in a process of its own, and tells what it has used.
+//! Runs benchmark scripts on Streamkeeper or Flink, each in its own process, and reports their resource
+//! usage.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -67,7 +68,7 @@ impl Engine {
     }
 }
 
-/// A script that runs. It is killed when this is dropped.
+/// A running script. Dropping it kills its process.
 pub(super) struct Job {
     process: Child,
     directory: TempDir,
@@ -79,13 +80,13 @@ impl Job {
         match self.process.try_wait() {
             Ok(None) => Ok(()),
             Ok(Some(_)) => Err(self.failure()),
-            Err(e) => Err(fail("ask for a process", &e)),
+            Err(e) => Err(fail("check the status of a process", &e)),
         }
     }
 
     fn read(&self, name: &str) -> Result<String, Failure> {
         let path = self.directory.path().join(name);
-        std::fs::read_to_string(path).map_err(|e| fail("read what a query has written", &e))
+        std::fs::read_to_string(path).map_err(|e| fail("read a query's output", &e))
     }
 
     fn failure(&self) -> Failure {

@@ -1,8 +1,9 @@
-//! Nexmark events as CSV files, from a seed: the same numbers give the same bytes.
+//! Generates Nexmark events as CSV files. The same seed and counts produce the same bytes.
 //!
-//! After the Nexmark generator (Apache Beam's, as `nexmark/nexmark` runs it on Flink): of 50 events 1 is a person, 3 are
-//! auctions and 46 bids; one bid in two goes to the hot auction, three in four come from the hot bidder, half of the
-//! channels are one of four. Three auctions in four are the hot seller's.
+//! It follows the Nexmark generator (Apache Beam's, as `nexmark/nexmark` runs it on Flink). Of every 50
+//! events, 1 is a person, 3 are auctions and 46 are bids. Half of the bids go to the hot auction, three
+//! quarters come from the hot bidder, and half use one of four hot channels. Three quarters of the auctions
+//! belong to the hot seller.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -45,7 +46,7 @@ impl Random {
     }
 }
 
-/// A kind of event, which is a table of its own.
+/// The kind of an event. Each kind has its own table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Person,
@@ -87,7 +88,7 @@ impl Kind {
     }
 }
 
-/// The events of one kind among those of a stream with so many bids.
+/// Generates the events of one kind, for a stream with a given number of bids.
 pub(crate) struct Rows {
     kind: Kind,
     count: u64,

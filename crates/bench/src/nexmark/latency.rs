@@ -1,7 +1,7 @@
-//! How late rows are behind a job that copies them from topic to topic.
+//! Measures the end-to-end latency of a job that copies rows between Kafka topics.
 //!
-//! The load is an open loop: row `n` is due `n / rate` after the beginning, whatever has happened to those before it, and carries that time. So
-//! what is written late, since something stalls, is late by that as well.
+//! The load is an open loop: row `n` is due `n / rate` after the start, regardless of earlier rows, and
+//! carries that timestamp. A stall that delays writing a row therefore counts toward its latency.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,20 +19,20 @@ use super::fail;
 use super::topic::{Topic, check_interrupted};
 use crate::cluster::histogram::Histogram;
 
-/// Compilers and caches get warm.
+/// Warm-up time for JIT compilers and caches.
 const WARM_UP: Duration = Duration::from_secs(10);
 const MEASURED: Duration = Duration::from_secs(20);
-/// Rows that tell how fast a job is.
+/// Number of rows with which a job's throughput is measured.
 const SPEED_ROWS: u64 = 1_000_000;
-/// For the first row, which a job has to start for, and for the last ones.
+/// Timeout for the first row, which includes the job's startup, and for the last rows.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Between two requests of the load, at least, and rows in each, at most.
+/// Minimum time between two produce requests.
 const STEP: Duration = Duration::from_millis(1);
 const STEP_ROWS: u64 = 4096;
-/// Behind a row's other fields.
+/// The start of the `due` field, which is appended after a row's other fields.
 const DUE: &[u8] = b",\"due\":";
 
-/// A job that copies rows from topic to topic, with who writes and who reads them.
+/// A job that copies rows between topics, with the producer and the consumer that measure it.
 pub(super) struct Way<'a> {
     job: Job,
     producer: Producer,
@@ -77,7 +77,7 @@ impl<'a> Way<'a> {
             let load = scope.spawn(|| write(producer, rows, per_s, total, begun, &stop));
             let arrived = arrive(arriving, job, total, begun, tell);
             stop.store(true, Ordering::Relaxed);
-            let written = load.join().map_err(|_| Failure::job("the thread that writes rows has ended"))?;
+            let written = load.join().map_err(|_| Failure::job("the producer thread panicked"))?;
             written.map_err(Failure::job).and(arrived)
         })
     }
@@ -89,7 +89,7 @@ pub(super) fn some_rows(topic: &Topic) -> Result<Vec<Vec<u8>>, Failure> {
     let mut rows = Vec::new();
     while rows.is_empty() {
         if begun.elapsed() > PATIENCE {
-            return Err(Failure::job(format!("nothing can be read from topic `{}`", topic.name)));
+            return Err(Failure::job(format!("cannot read any rows from topic `{}`", topic.name)));
         }
         next(&consumer, |row, _| rows.push(row.to_vec()))?;
     }
@@ -165,7 +165,7 @@ fn arrive(
         check_interrupted()?;
         job.check()?;
         if begun.elapsed() > WARM_UP + MEASURED + PATIENCE {
-            let told = format!("the job does not keep up: {arrived} of {total} rows have arrived");
+            let told = format!("the job cannot keep up: {arrived} of {total} rows have arrived");
             return Err(Failure::job(told));
         }
         next(consumer, |row, at| {
@@ -176,7 +176,7 @@ fn arrive(
             }
         })?;
         if is_changed {
-            return Err(Failure::job("the job has changed a row, which it should copy"));
+            return Err(Failure::job("the job modified a row that it should have copied unchanged"));
         }
     }
     Ok(())

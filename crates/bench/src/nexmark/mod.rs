@@ -1,9 +1,9 @@
-//! `streamkeeper bench`: Nexmark queries over generated events, each in a process of its own, so that CPU time and peak
-//! memory are those of the query.
+//! `streamkeeper bench`: runs Nexmark queries over generated events. Each query runs in its own process, so
+//! that CPU time and peak memory are its own.
 //!
-//! - `events`: the tables' rows, as files; `topic`: the same in Kafka
-//! - `engine`: what runs the queries
-//! - `latency`: how late rows are from topic to topic
+//! - `events`: generates the tables as files; `topic`: Kafka topics for them
+//! - `engine`: runs the queries
+//! - `latency`: end-to-end latency between topics
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ mod events;
 mod latency;
 mod topic;
 
-/// Not in `queries.sql`: it copies bids from topic to topic, and has to do so in time as well.
+/// The query that copies bids between topics, and whose latency is measured too. It is not in `queries.sql`.
 const COPY: &str = "copy";
 
 const DDL: &str = "\
@@ -113,7 +113,7 @@ pub(crate) struct BenchArgs {
 }
 
 fn set_statement(pair: &str) -> Result<String, String> {
-    let (key, value) = pair.split_once('=').ok_or("it must be KEY=VALUE")?;
+    let (key, value) = pair.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok(format!("SET '{}' = '{}';\n", key.trim().replace('\'', "''"), value.replace('\'', "''")))
 }
 
@@ -128,7 +128,10 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
     let names = queries.iter().map(|query| query.name).chain(args.kafka.as_ref().map(|_| COPY));
     let names: Vec<_> = names.collect();
     if let Some(unknown) = args.queries.iter().find(|name| !names.contains(&name.as_str())) {
-        return Err(Failure::usage(format!("there is no query `{unknown}`; there are {}", names.join(", "))));
+        return Err(Failure::usage(format!(
+            "unknown query `{unknown}`; the queries are {}",
+            names.join(", ")
+        )));
     }
     let program = match &args.engine {
         Some(program) => program.clone(),
@@ -165,7 +168,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), Failure> {
     }
 }
 
-/// What runs the queries, and what they read.
+/// The engines that run the queries, and their input.
 struct Bench<'a> {
     args: &'a BenchArgs,
     engine: Engine,
@@ -235,7 +238,7 @@ impl Bench<'_> {
         self.compare(COPY, rows, None, |checkpoints| script(checkpoints, bids.read_to_end(), &to))?;
         drop(to);
         let some_rows = latency::some_rows(bids)?;
-        println!("\nFrom when a row is due to its arrival in the other topic:");
+        println!("\nLatency from a row's scheduled time to its arrival in the output topic:");
         println!("{:<6} {:>10} {:>10} {:>10} {:>10}", "", "rows/s", "p50 ms", "p99 ms", "max ms");
         for (name, engine) in
             [(COPY, &self.engine)].into_iter().chain(self.flink.iter().map(|it| ("Flink", it)))
@@ -256,7 +259,7 @@ impl Bench<'_> {
     }
 }
 
-/// What one query used.
+/// The resource usage and throughput of one query.
 struct Figures {
     wall_s: f64,
     cpu_s: f64,

@@ -1,4 +1,4 @@
-//! Topics of a benchmark's own, which are gone when it ends.
+//! Temporary Kafka topics, which are deleted when the benchmark ends.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -10,7 +10,7 @@ use streamkeeper_kafka::settings::Settings;
 /// Set by Ctrl-C.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Brokers that hold topics for as long as they are needed.
+/// The Kafka cluster in which the temporary topics are created.
 pub(super) struct Kafka {
     settings: Settings,
     partitions: i32,
@@ -22,7 +22,7 @@ impl Kafka {
         let properties = BTreeMap::from([("bootstrap.servers".to_owned(), address.to_owned())]);
         let settings = Settings::from_properties(&properties).map_err(Failure::usage)?;
         streamkeeper_node::signals::on_end(|| INTERRUPTED.store(true, Ordering::Relaxed))
-            .map_err(|e| super::fail("wait for signals", &e))?;
+            .map_err(|e| super::fail("install signal handlers", &e))?;
         Ok(Self { settings, partitions: partitions.into() })
     }
 
@@ -74,7 +74,7 @@ impl Topic {
 impl Drop for Topic {
     fn drop(&mut self) {
         if let Err(error) = Client::new(self.settings.clone()).delete_topic(&self.name) {
-            eprintln!("The topic `{}` is left: {error}", self.name);
+            eprintln!("Cannot delete the topic `{}`: {error}", self.name);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `streamkeeper completion`: what a shell needs to complete this command's words.
+//! `streamkeeper completion`: generates shell completion scripts.
 
 use clap::{Args, ValueEnum};
 

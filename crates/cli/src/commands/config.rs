@@ -1,5 +1,5 @@
-//! `streamkeeper config`: reads and changes configuration documents. Answers go to standard output, what is said beside them
-//! to standard error.
+//! `streamkeeper config`: reads and changes configuration documents. Results go to standard output, and
+//! diagnostics to standard error.
 
 use std::path::{Path, PathBuf};
 
@@ -236,7 +236,7 @@ fn write(
         tell(&format!("warning: {warning}"));
     }
     if note.author.as_ref().is_some_and(|author| *author != document.author) {
-        tell(&format!("warning: the author is {}, who has logged in", document.author));
+        tell(&format!("warning: the author is recorded as {}, the authenticated user", document.author));
     }
     match json {
         true => print(&format!("{}\n", meta(scope, &document))),
@@ -300,7 +300,8 @@ fn list(documents: &Documents, json: bool) -> Result<(), Failure> {
 fn seal() -> Result<(), Failure> {
     let key = Key::of_process().map_err(Failure::usage)?.ok_or_else(|| {
         Failure::usage(format!(
-            "no key is given: set {KEY_ENV} to 64 hex digits, or {KEY_FILE_ENV} to a file with them"
+            "no key is configured: set {KEY_ENV} to 64 hex digits, or {KEY_FILE_ENV} to a file that \
+             contains them"
         ))
     })?;
     let text = read_text(Path::new("-"))?;
@@ -342,7 +343,7 @@ pub(crate) fn failure(error: Error) -> Failure {
 }
 
 fn parse(what: &str, text: &str) -> Result<Value, Failure> {
-    serde_json::from_str(text).map_err(|e| Failure::usage(format!("{what} is no JSON: {e}")))
+    serde_json::from_str(text).map_err(|e| Failure::usage(format!("{what} is not valid JSON: {e}")))
 }
 
 pub(crate) fn read(path: &Path) -> Result<Value, Failure> {

@@ -1,4 +1,5 @@
-//! `streamkeeper config keys`: all settings, with what they are when nobody sets them. The tables of the manual are made of the same rows.
+//! `streamkeeper config keys`: lists all settings with their defaults. The manual's tables are generated from
+//! the same rows.
 
 use serde_json::json;
 use streamkeeper_cluster::config as cluster;
@@ -9,7 +10,7 @@ use streamkeeper_keeper::config as keeper;
 use crate::Failure;
 use crate::output::print;
 
-/// A setting for people.
+/// The human-readable description of one setting.
 struct Row {
     name: String,
     default: String,
@@ -17,7 +18,7 @@ struct Row {
     help: String,
 }
 
-/// Some settings, in the order of the manual.
+/// A group of settings, in the order of the manual.
 struct List {
     /// What they are about. Before their table in the manual stands `<!-- settings: NAME -->`.
     name: &'static str,

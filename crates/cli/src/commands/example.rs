@@ -1,4 +1,5 @@
-//! `streamkeeper example`: the main job of the README with its data, for who has the program and no checkout.
+//! `streamkeeper example`: writes and runs the README's main job with its data, for users who have the binary
+//! but no checkout.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +9,10 @@ use clap::Parser;
 use super::sql::{SqlArgs, sql};
 use crate::Failure;
 
-/// Where a checkout has it, and so the script's own paths.
+/// The script's path in a checkout, which the paths inside the script assume.
 const SCRIPT: &str = "examples/flights/delays.sql";
 
-/// What is written, by its path.
+/// The files to write, by path.
 const FILES: &[(&str, &[u8])] = &[
     (SCRIPT, include_bytes!("../../example/delays.sql")),
     ("examples/flights/data/airlines/airlines.csv", include_bytes!("../../example/airlines.csv")),
@@ -41,7 +42,7 @@ pub(crate) fn run() -> Result<(), Failure> {
         );
     }
     if written > 0 {
-        eprintln!("The script is {SCRIPT}, its data are beside it.");
+        eprintln!("The script is {SCRIPT}; its data files are next to it.");
     }
     eprintln!("$ streamkeeper sql -f {SCRIPT}");
     sql(&SqlCommand::parse_from(["sql", "-f", SCRIPT]).args)

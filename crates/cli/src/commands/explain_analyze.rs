@@ -1,6 +1,7 @@
-//! `EXPLAIN ANALYZE`: a query runs to its end, or for a while if its input has none, and is shown with the rows, time and state of each operator.
+//! `EXPLAIN ANALYZE`: runs a query to completion, or for a limited time if it is unbounded, and shows each
+//! operator's rows, time and state size.
 //!
-//! It writes nothing, and leaves nothing behind.
+//! It writes no output, and leaves no files behind.
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -20,15 +21,15 @@ use crate::commands::sql::{remove_checkpoints, start};
 use crate::output::numbers::{count, size};
 use crate::output::progress::Waiting;
 
-/// How long a query runs whose input has no end.
+/// How long an unbounded query runs.
 pub(crate) const ENOUGH: Duration = Duration::from_secs(10);
 
-/// How long the last look at the state may take.
+/// Timeout of the final measurement of state size.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 const SAVEPOINT: &str = "state";
 
-/// A step of a task.
+/// The measurements of one operator.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Operator {
     pub(crate) does: String,
@@ -39,7 +40,7 @@ pub(crate) struct Operator {
     pub(crate) state: Option<u64>,
 }
 
-/// Operators that run on the same threads.
+/// The measurements of one operator chain.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Task {
     pub(crate) subtasks: usize,
@@ -89,7 +90,7 @@ pub(crate) fn here(
     Ok(shown(&tasks, took, ended == JobStatus::Finished))
 }
 
-/// How large the operators' state is, by savepoints that are deleted at once.
+/// Measures the operators' state size with savepoints that are deleted immediately.
 #[derive(Default)]
 struct States {
     /// The savepoint that is being taken, and what becomes of it.
@@ -164,10 +165,12 @@ fn tasks(graph: &JobGraph, job: &JobHandle) -> Vec<Task> {
 
 /// What people see of it.
 pub(crate) fn shown(tasks: &[Task], took: Duration, has_ended: bool) -> String {
-    let ended = if has_ended { "It has run to its end" } else { "It was ended" };
+    let ended = if has_ended { "The query finished" } else { "The query was stopped" };
     let mut out =
         format!("== Analysis ==\n{ended} after {:.1} s. Nothing was written.\n", took.as_secs_f64());
-    out.push_str("Time is that of an operator alone, in all subtasks, and its share of what they had.\n");
+    out.push_str(
+        "Time is each operator's own time, summed over its subtasks, with its share of their total time.",
+    );
     for (at, task) in tasks.iter().enumerate() {
         let subtasks = if task.subtasks == 1 { "subtask" } else { "subtasks" };
         let reads: Vec<String> = task
@@ -224,7 +227,7 @@ mod tests {
         {
             let (job, config) = planned(query);
             let text = here(job, &config, true, &|| false).expect("it runs");
-            assert!(text.contains("It has run to its end"), "{text}");
+            assert!(text.contains("The query finished"), "{text}");
             let of = |what: &str| text.lines().find(|line| line.contains(what)).expect(what).to_owned();
             assert!(of("TableSourceScan").starts_with("         1,000         1,000"), "{text}");
             assert!(of("Aggregate").trim_start().starts_with("1,000"), "{text}");

@@ -1,4 +1,4 @@
-//! `streamkeeper keeper`: a ZooKeeper-compatible server.
+//! `streamkeeper keeper`: runs a ZooKeeper-compatible server.
 
 use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -70,7 +70,7 @@ pub(crate) fn run(args: &KeeperArgs) -> Result<(), Failure> {
     open_ports(&keeper, &config).iter().for_each(|warning| tracing::warn!("{warning}"));
     let core = keeper.core().clone();
     streamkeeper_node::signals::on_end(move || core.stop())
-        .map_err(|error| Failure::job(format!("cannot wait for signals: {error}")))?;
+        .map_err(|error| Failure::job(format!("cannot install signal handlers: {error}")))?;
     let mut out = std::io::stdout();
     // Whoever closed standard output does not want to know.
     let _ = writeln!(out, "{}", banner(&keeper, &config));
@@ -88,7 +88,7 @@ fn keep_number(id: u8, directory: &Path) -> Result<(), Failure> {
     match known {
         Some(known) if known.trim() == id.to_string() => Ok(()),
         Some(known) => Err(Failure::usage(format!(
-            "--my-id {id}: {} belongs to server {}; give that number, or another directory",
+            "--my-id {id}: {} belongs to server {}; use that id, or another directory",
             directory.display(),
             known.trim()
         ))),
@@ -102,12 +102,16 @@ fn keep_number(id: u8, directory: &Path) -> Result<(), Failure> {
 fn open_ports(keeper: &Keeper, config: &Config) -> Vec<String> {
     let reached = |address: Option<SocketAddr>| address.filter(|address| !address.ip().is_loopback());
     let figures = reached(keeper.metrics_address().or(keeper.secure_metrics_address())).map(|address| {
-        format!("the figures on {address} need no login: whoever reaches the port sees how the server does, and names of clients")
+        format!(
+            "the metrics on {address} require no authentication: anyone who can reach the port sees the \
+         server's status and client names"
+        )
     });
     let admin = reached(keeper.admin_address()).map(|address| {
         format!(
-            "the admin server on {address} tells whoever reaches it of the server, its configuration and its clients; admin.serverAddress=127.0.0.1 keeps \
-             it to this machine"
+            "the admin server on {address} exposes the server's status, configuration and clients to \
+             anyone who can reach it; set admin.serverAddress=127.0.0.1 to restrict it to this \
+             machine"
         )
     });
     let is_closed = |ensemble: &Ensemble| {
@@ -122,8 +126,8 @@ fn open_ports(keeper: &Keeper, config: &Config) -> Vec<String> {
     };
     let open = config.ensemble.as_ref().filter(|ensemble| !is_closed(ensemble) && !is_local(ensemble));
     let between = open.map(|_| {
-        "the ports between servers take whoever reaches them for a server: let only the other servers reach them, or set sslQuorum or \
-         quorum.auth.enableSasl"
+        "the quorum and election ports accept any peer as a server: let only the other servers reach \
+         them, or set sslQuorum or quorum.auth.enableSasl"
             .to_owned()
     });
     let clients = keeper.client_address().and_then(|address| open_port(address, config));
@@ -135,8 +139,9 @@ fn open_port(address: SocketAddr, config: &Config) -> Option<String> {
     let is_open = !address.ip().is_loopback() && config.security.enforced_schemes.is_empty();
     is_open.then(|| {
         format!(
-            "clients on {address} need no login: whoever reaches the port can read and change all znodes without ACLs. Let only those reach it \
-             who may, or set enforce.auth.enabled and enforce.auth.schemes"
+            "clients on {address} need no authentication: anyone who can reach the port can read and \
+             change all znodes without ACLs. Restrict access to the port, or set \
+             enforce.auth.enabled and enforce.auth.schemes"
         )
     })
 }
@@ -154,10 +159,10 @@ fn banner(keeper: &Keeper, config: &Config) -> String {
         banner += &format!("; admin on {}://{address}/commands", if https { "https" } else { "http" });
     }
     if let Some(address) = keeper.metrics_address() {
-        banner += &format!("; figures on http://{address}/metrics");
+        banner += &format!("; metrics on http://{address}/metrics");
     }
     if let Some(address) = keeper.secure_metrics_address() {
-        banner += &format!("; figures on https://{address}/metrics");
+        banner += &format!("; metrics on https://{address}/metrics");
     }
     banner
 }
@@ -184,7 +189,7 @@ fn settings(args: &KeeperArgs) -> Result<Vec<(String, String)>, Failure> {
     for pair in &args.set {
         let (key, value) = pair
             .split_once('=')
-            .ok_or_else(|| Failure::usage(format!("--set {pair}: write --set KEY=VALUE")))?;
+            .ok_or_else(|| Failure::usage(format!("--set {pair}: expected --set KEY=VALUE")))?;
         set(key, value.to_owned());
     }
     Ok(pairs)

@@ -1,4 +1,4 @@
-//! `streamkeeper manual`: the pages of `man`, for who makes packages.
+//! `streamkeeper manual`: generates man pages, for packagers.
 
 use std::path::PathBuf;
 
@@ -16,5 +16,5 @@ pub(crate) struct ManualArgs {
 /// Writes a page for the command, and one for each of its subcommands.
 pub(crate) fn run(args: &ManualArgs, command: clap::Command) -> Result<(), Failure> {
     clap_mangen::generate_to(command, &args.directory)
-        .map_err(|e| Failure::job(format!("cannot write into {}: {e}", args.directory.display())))
+        .map_err(|e| Failure::job(format!("cannot write to {}: {e}", args.directory.display())))
 }

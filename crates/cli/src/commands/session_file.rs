@@ -1,5 +1,5 @@
-//! What a session begins with besides its configuration: names for files, and what earlier commands have left in a file of statements. So a program
-//! that runs a command for each query has one session.
+//! Initializes a session with named files, and with the statements that earlier commands saved in a session
+//! file. This gives a program that runs one command per query a continuous session.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -13,14 +13,14 @@ use streamkeeper_text::one_line;
 
 use crate::Failure;
 
-/// Larger files are refused.
+/// Maximum size of a session file.
 const MAX_BYTES: u64 = 16 << 20;
 
 /// Reads `NAME=FILE`.
 pub(crate) fn table(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, file)) if !name.is_empty() && !file.is_empty() => Ok((name.to_owned(), file.to_owned())),
-        _ => Err("write it as NAME=FILE".to_owned()),
+        _ => Err("expected NAME=FILE".to_owned()),
     }
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn name_tables(tables: &[(String, String)], session: &mut Session) ->
     Ok(())
 }
 
-/// The statements that have made a session what it is.
+/// A file with the statements that recreate a session's state.
 pub(crate) struct SessionFile(PathBuf);
 
 impl SessionFile {
@@ -61,7 +61,10 @@ impl SessionFile {
             if let Err(error) = session.execute(&statement.node) {
                 let source = one_line(text.get(statement.span).unwrap_or_default()).into_owned();
                 let source: String = source.chars().take(60).collect();
-                tracing::warn!("the session has lost what this made: {source}: {}", error.message);
+                tracing::warn!(
+                    "cannot restore a statement of the saved session: {source}: {}",
+                    error.message
+                );
             }
         }
         session.set_external_changes(ExternalChanges::Made);

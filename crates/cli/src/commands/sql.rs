@@ -1,4 +1,4 @@
-//! `streamkeeper sql`: runs the statements of a script one after the other, and each job to its end.
+//! `streamkeeper sql`: executes a script's statements in order, and runs each job to completion.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
@@ -30,7 +30,7 @@ use crate::output::screen::tell;
 use crate::output::{print, print_as_arrow, progress};
 use crate::resource_usage::{Usage, process_start_ms};
 
-/// Larger scripts are refused.
+/// Maximum size of a script.
 const MAX_SCRIPT_BYTES: u64 = 4 << 20;
 
 /// What `streamkeeper sql` is asked to do.
@@ -179,7 +179,8 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
                 jobs += 1;
                 if jobs > 1 && args.from_checkpoint.is_some() {
                     return Err(Failure::usage(
-                        "--from-checkpoint is for a script with one job; put its INSERTs into one EXECUTE STATEMENT SET",
+                        "--from-checkpoint requires a script with one job; put its INSERTs into one \
+                         EXECUTE STATEMENT SET",
                     ));
                 }
                 let from = from_checkpoint.take().or(session.config().job().recovery_path);
@@ -190,7 +191,7 @@ pub(crate) fn sql(args: &SqlArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Statements with their text, and the name that errors give it.
+/// A script's statements and text, and the name under which errors refer to it.
 pub(crate) struct Script {
     pub(crate) text: String,
     pub(crate) name: Option<String>,
@@ -225,7 +226,8 @@ impl Script {
         match script.statements.iter().find(|statement| is_job(&statement.node)) {
             None => Ok(script),
             Some(Spanned { line, .. }) => Err(Failure::usage(format!(
-                "{}:{line}: --init is for keys, tables, views and functions; what runs a job belongs into the script",
+                "{}:{line}: --init may only define keys, tables, views and functions; move \
+                 statements that run a job into the script",
                 path.display()
             ))),
         }
@@ -238,7 +240,7 @@ fn output(args: &SqlArgs, statements: &[Spanned<Statement>]) -> Result<Option<(P
     let queries = statements.iter().filter(|statement| matches!(statement.node, Statement::Query(_))).count();
     if queries != 1 {
         return Err(Failure::usage(format!(
-            "--output takes the rows of one SELECT, and there are {queries}: run each by itself"
+            "--output requires exactly one SELECT, but the script has {queries}: run each one separately"
         )));
     }
     let format = match args.format {
@@ -341,7 +343,8 @@ fn run_job(
     let shown = query.and_then(|query| Some((query, settings(args, output, config)?)));
     if query.is_some_and(|query| query.changelog && query.bounded) && shown.is_none() && !args.quiet {
         tell(
-            "The rows are changes, as +I[…]. --format csv, json or table gives the final ones, and --output FILE writes them",
+            "The rows are a changelog, such as +I[…]. --format csv, json or table shows the final \
+             rows, and --output FILE writes them",
         );
     }
     let mut place = None;
@@ -416,7 +419,7 @@ pub(crate) fn remove_checkpoints(run: &Path) {
         false => std::fs::remove_dir_all(run),
     };
     if let Err(error) = removed {
-        tracing::debug!("the checkpoints in {} stay: {error}", run.display());
+        tracing::debug!("cannot delete the checkpoints in {}: {error}", run.display());
     }
 }
 
@@ -428,10 +431,10 @@ fn warn_of_gaps(job: &JobHandle) {
         malformed += metrics.num_records_in_errors.get();
     }
     if late > 0 {
-        tracing::warn!("{late} late rows are left out");
+        tracing::warn!("{late} late rows were dropped");
     }
     if malformed > 0 {
-        tracing::warn!("{malformed} malformed fields or records are NULL or left out");
+        tracing::warn!("{malformed} malformed fields or records were set to NULL or skipped");
     }
 }
 

@@ -1,4 +1,5 @@
-//! `streamkeeper user`: who may use the REST API of a cluster with a password or a certificate.
+//! `streamkeeper user`: manages the users of a cluster's REST API, who authenticate with a password or a
+//! certificate.
 
 use std::io::{BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use crate::Failure;
 use crate::commands::cluster::configuration;
 use crate::output::print;
 
-/// The key that names the file.
+/// The configuration key of the users file.
 const FILE: &str = "security.rest.users";
 
 /// What `streamkeeper user` is asked to do.
@@ -81,7 +82,7 @@ impl Place {
         }
         let config = configuration(&self.set)?;
         let named = config.get(FILE).map(PathBuf::from);
-        named.ok_or_else(|| Failure::usage(format!("no file of users is named: use --file, or set {FILE}")))
+        named.ok_or_else(|| Failure::usage(format!("no users file is configured: use --file, or set {FILE}")))
     }
 }
 
@@ -108,7 +109,7 @@ pub(crate) fn run(args: &UserArgs) -> Result<(), Failure> {
                 true => Ok(()),
                 false => Err(Failure::usage(format!("there is no user {name} in {}", path.display()))),
             })?;
-            print(&format!("{name} is no user any more in {}\n", path.display()))
+            print(&format!("{name} was removed from {}\n", path.display()))
         }
         Command::List { place } => {
             let users = read(&place.path()?, false)?;
@@ -153,7 +154,7 @@ fn password(name: &str) -> Result<String, Failure> {
     if !std::io::stdin().is_terminal() {
         return line().and_then(accept);
     }
-    let first = ask(&format!("Password of {name}: "))?;
+    let first = ask(&format!("Password for {name}: "))?;
     match ask("Again: ")? == first {
         true => accept(first),
         false => Err(Failure::usage("the two passwords differ")),
@@ -167,14 +168,14 @@ fn accept(password: String) -> Result<String, Failure> {
 fn line() -> Result<String, Failure> {
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line);
-    read.map_err(|error| Failure::job(format!("the password cannot be read: {error}")))?;
+    read.map_err(|error| Failure::job(format!("cannot read the password: {error}")))?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 #[cfg(unix)]
 fn ask(question: &str) -> Result<String, Failure> {
     use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-    let failed = |error: rustix::io::Errno| Failure::job(format!("the terminal cannot be set up: {error}"));
+    let failed = |error: rustix::io::Errno| Failure::job(format!("cannot configure the terminal: {error}"));
     crate::output::screen::tell(question);
     let terminal = std::io::stdin();
     let shown = tcgetattr(&terminal).map_err(failed)?;

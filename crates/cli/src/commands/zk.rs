@@ -1,4 +1,5 @@
-//! `streamkeeper zk`: a shell for ZooKeeper servers. Its options are zkCli's, with one dash, so they are read by the shell itself.
+//! `streamkeeper zk`: a ZooKeeper shell. It accepts zkCli's single-dash options, so the shell parses them
+//! itself.
 
 use std::process::ExitCode;
 

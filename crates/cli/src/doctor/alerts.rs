@@ -1,4 +1,4 @@
-//! What the cluster itself finds wrong with its jobs and processes: its alerts, causes only. Pure.
+//! Turns the cluster's own firing alerts (root causes only) into `doctor` findings. Performs no I/O.
 
 use streamkeeper_cluster::alerts::rules::{
     NO_LEADER, NO_STANDBY, Rule, ZOOKEEPER_DISK, ZOOKEEPER_LATENCY, ZOOKEEPER_QUORUM, ZOOKEEPER_REFUSES, rule,
@@ -7,7 +7,7 @@ use streamkeeper_cluster::alerts::rules::{
 use super::facts::{AlertFacts, Facts};
 use super::finding::{Finding, Severity};
 
-/// What is looked at here as well, more closely.
+/// The rules whose conditions `doctor` also checks itself, in more detail.
 const OWN: [Rule; 6] =
     [NO_LEADER, NO_STANDBY, ZOOKEEPER_DISK, ZOOKEEPER_LATENCY, ZOOKEEPER_QUORUM, ZOOKEEPER_REFUSES];
 
@@ -25,7 +25,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     };
     let mut findings: Vec<Finding> = found.map(finding).collect();
     if findings.is_empty() {
-        findings.push(Finding::ok("jobs", "nothing holds up jobs or TaskManagers"));
+        findings.push(Finding::ok("jobs", "no alerts for jobs or TaskManagers"));
     }
     findings
 }

@@ -1,4 +1,4 @@
-//! What JobManagers say of themselves and of their cluster.
+//! Collects `doctor` facts from the JobManagers' REST APIs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use super::processes::S3;
 use crate::Failure;
 use crate::rest_client::Rest;
 
-/// How long a JobManager may take.
+/// Timeout of a request to a JobManager.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Answers are no longer, in bytes.
+/// Maximum size of a response.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
-/// JobManagers that are asked.
+/// Maximum number of JobManagers that are queried.
 const MAX_ASKED: usize = 32;
 
 /// How JobManagers are asked.
@@ -34,8 +34,8 @@ fn get(rest: &Rest, address: &str, path: &str) -> Result<(Value, Option<i64>), S
     let date = answer.headers.get("date").and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| chrono::DateTime::parse_from_rfc2822(date).ok());
     let date = date.map(|date| date.timestamp_millis());
-    let value: Value =
-        serde_json::from_slice(&answer.body).map_err(|_| "it is not a JobManager's REST API".to_owned())?;
+    let value: Value = serde_json::from_slice(&answer.body)
+        .map_err(|_| "the server is not a JobManager's REST API".to_owned())?;
     if !answer.status.is_success() {
         let reason = value["errors"][0].as_str().map_or_else(|| answer.status.to_string(), str::to_owned);
         return Err(reason);
@@ -82,7 +82,7 @@ fn alerts(told: &Value) -> Option<Vec<AlertFacts>> {
         let brings = alert["brings"].as_object().into_iter().flatten();
         let brings: Vec<String> = brings.map(|(rule, count)| format!("{count} x {rule}")).collect();
         let follows =
-            if brings.is_empty() { String::new() } else { format!("; from it follow {}", brings.join(", ")) };
+            if brings.is_empty() { String::new() } else { format!("; also causing {}", brings.join(", ")) };
         AlertFacts {
             rule: text("rule"),
             is_error: alert["severity"] == "error",
@@ -100,7 +100,7 @@ pub(super) fn job_managers(rest: &Rest, facts: &mut Facts) {
         let now = chrono::Utc::now().timestamp_millis();
         match get(rest, &manager.rest_address, "/v1/streamkeeper/leader") {
             Ok((value, date)) => {
-                let version = value["version"].as_str().unwrap_or("an older one");
+                let version = value["version"].as_str().unwrap_or("an older version");
                 manager.version = Some(Ok(version.to_owned()));
                 manager.problem = value["problem"].as_str().map(str::to_owned);
                 manager.warning = value["warning"].as_str().map(str::to_owned);

@@ -1,4 +1,4 @@
-//! The judgement on how the members of an ensemble stand to each other: pure.
+//! `doctor` checks of a ZooKeeper ensemble's quorum, membership and replication lag. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,11 @@ use streamkeeper_cluster::alerts::rules::ZOOKEEPER_QUORUM;
 use super::facts::{Facts, ServerFacts};
 use super::finding::Finding;
 
-/// So many transactions may come while one server is asked after the other.
+/// The tolerated lag, in transactions. This many may be committed while the servers are queried one after
+/// another.
 const MUCH_LAG: i64 = 1_000;
 
-/// What a member says that has no leader.
+/// The response of a server that has no leader.
 const NOT_SERVING: &str = "not currently serving requests";
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
@@ -32,9 +33,10 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
 /// A member that looks for a leader.
 fn looks(server: &ServerFacts) -> Option<Finding> {
     server.word("srvr").filter(|answer| answer.contains(NOT_SERVING))?;
-    let seen = format!("{}: it runs, looks for a leader, and serves nobody", server.address);
-    let why = "either too few of the others run, or it does not reach them";
-    let change = "start the others, and see whether it reaches their ports for the quorum and for elections (its log says so)";
+    let seen = format!("{}: running, but looking for a leader and not serving requests", server.address);
+    let why = "too few of the other servers are running, or it cannot reach them";
+    let change = "start the other servers, and check in this server's log that it reaches their quorum and \
+     election ports";
     Some(Finding::warn("quorum", seen, why, change))
 }
 
@@ -47,7 +49,7 @@ fn quorum(facts: &Facts, members: &[&ServerFacts]) -> Option<Finding> {
     let serving =
         members.iter().filter(|server| matches!(server.mode(), Some("leader" | "follower"))).count();
     let may_fail = serving.saturating_sub(voters / 2 + 1);
-    let seen = format!("{serving} of {voters} servers with a vote serve");
+    let seen = format!("{serving} of {voters} voting servers are serving");
     Some(match may_fail {
         0 => Finding::error("quorum", seen, ZOOKEEPER_QUORUM.means, ZOOKEEPER_QUORUM.change),
         more => Finding::ok("quorum", format!("{seen}; {more} may fail")),
@@ -69,33 +71,33 @@ fn agreement(members: &[&ServerFacts]) -> Option<Finding> {
         .map(|server| &*server.address)
         .collect();
     if leaders.len() > 1 {
-        let seen = format!("{} all lead", leaders.join(" and "));
-        let why = "these are several ensembles: who connects to another one finds another cluster";
+        let seen = format!("{} are all leaders", leaders.join(" and "));
+        let why = "these are separate ensembles: clients of different servers see different clusters";
         return Some(Finding::error(
             "members",
             seen,
             why,
-            "the same server.N lines in the zoo.cfg of all servers",
+            "use the same server.N lines in the zoo.cfg of all servers",
         ));
     }
     let told = || members.iter().filter_map(|server| Some((*server, membership(server)?)));
     let (first, expected) = told().next()?;
     let other = told().find(|(_, members)| *members != expected);
     Some(match other {
-        None => Finding::ok("members", format!("all know the same {}", expected.len())),
+        None => Finding::ok("members", format!("all servers list the same {} members", expected.len())),
         Some((other, members)) => {
             let ids = |members: &BTreeSet<(&str, bool)>| {
                 members.iter().map(|(id, _)| *id).collect::<Vec<_>>().join(", ")
             };
             let seen = format!(
-                "{} knows the servers {}, {} knows {}, or other ones of them have a vote",
+                "{} lists the servers {}, and {} lists {}: the members or their voting rights differ",
                 first.address,
                 ids(&expected),
                 other.address,
                 ids(&members)
             );
             let why = "they count votes differently, and may elect two leaders";
-            Finding::error("members", seen, why, "the same server.N lines in the zoo.cfg of all servers")
+            Finding::error("members", seen, why, "use the same server.N lines in the zoo.cfg of all servers")
         }
     })
 }
@@ -118,13 +120,8 @@ fn lag(members: &[&ServerFacts]) -> Option<Finding> {
         of.iter().map(|(address, zxid)| (*address, behind(*zxid))).max_by_key(|(_, lag)| *lag)?;
     Some(if most > MUCH_LAG {
         let seen = format!("{address} is {most} transactions behind");
-        let why = "its clients read what is old, and if another one fails, writes wait for it";
-        Finding::warn(
-            "lag",
-            seen,
-            why,
-            "see its disk (fsync) and its network, and whether it has too little memory",
-        )
+        let why = "its clients read stale data, and if another server fails, writes wait for it";
+        Finding::warn("lag", seen, why, "check its disk (fsync), network and memory")
     } else {
         Finding::ok("lag", format!("no member is more than {most} transactions behind"))
     })

@@ -1,11 +1,11 @@
-//! What was seen.
+//! The facts that `doctor` collects before it evaluates them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use streamkeeper_connectors::slots::Unread;
 
-/// All of it.
+/// All collected facts.
 #[derive(Debug)]
 pub(super) struct Facts {
     /// Of this program.
@@ -39,12 +39,12 @@ impl Facts {
             task_managers: Vec::new(),
             statements: Vec::new(),
             slots: SlotFacts::default(),
-            cluster: Err("nobody was asked".into()),
+            cluster: Err("no JobManager was queried".into()),
         }
     }
 }
 
-/// The replication slots of databases that are followed.
+/// The replication slots of the databases that CDC tables read.
 #[derive(Debug, Default)]
 pub(super) struct SlotFacts {
     /// How many databases were asked.
@@ -55,14 +55,14 @@ pub(super) struct SlotFacts {
     pub(super) problems: Vec<String>,
 }
 
-/// A server of an ensemble's configuration.
+/// A server in an ensemble's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) id: String,
     pub(super) observer: bool,
 }
 
-/// A server.
+/// Facts about one ZooKeeper server.
 #[derive(Debug, Default)]
 pub(super) struct ServerFacts {
     pub(super) address: String,
@@ -74,7 +74,7 @@ pub(super) struct ServerFacts {
     pub(super) purge_interval: Option<i64>,
 }
 
-/// A session.
+/// Facts about a test session: its timeout, latencies and clock offset.
 #[derive(Debug, Clone)]
 pub(super) struct SessionFacts {
     pub(super) asked: Duration,
@@ -86,7 +86,7 @@ pub(super) struct SessionFacts {
     pub(super) clock: Option<(i64, i64)>,
 }
 
-/// The znodes of the cluster.
+/// Facts about the cluster's znodes.
 #[derive(Debug, Default, Clone)]
 pub(super) struct ZnodeFacts {
     pub(super) root: String,
@@ -108,7 +108,7 @@ pub(super) struct ZnodeFacts {
     pub(super) unread: Option<String>,
 }
 
-/// A JobManager that stands for election.
+/// Facts about a JobManager that takes part in the election.
 #[derive(Debug, Default, Clone)]
 pub(super) struct JobManagerFacts {
     pub(super) id: String,
@@ -124,7 +124,7 @@ pub(super) struct JobManagerFacts {
     pub(super) clock_ms: Option<i64>,
 }
 
-/// A TaskManager, by its znode.
+/// Facts about a TaskManager, from its znode.
 #[derive(Debug, Default, Clone)]
 pub(super) struct TaskManagerFacts {
     pub(super) id: String,
@@ -139,7 +139,7 @@ pub(super) struct TaskManagerFacts {
     pub(super) left_behind: Vec<String>,
 }
 
-/// What the leader says.
+/// Facts that the leader reports.
 #[derive(Debug, Default, Clone)]
 pub(super) struct ClusterFacts {
     pub(super) address: String,
@@ -156,7 +156,7 @@ pub(super) struct ClusterFacts {
     pub(super) tables: Vec<streamkeeper_cluster::TableStatus>,
 }
 
-/// An alert that lasts, and follows from no other.
+/// A firing alert that is a root cause.
 #[derive(Debug, Default, Clone)]
 pub(super) struct AlertFacts {
     pub(super) rule: String,

@@ -1,8 +1,8 @@
-//! What follows from what was seen, and how it is printed.
+//! `doctor` findings, and their text and JSON output.
 
 use serde_json::json;
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
     /// It is as it should be.
@@ -23,7 +23,7 @@ impl Severity {
     }
 }
 
-/// One thing that was looked at.
+/// The result of one check: the observation, its impact, and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) severity: Severity,
@@ -79,7 +79,7 @@ pub(super) fn as_text(findings: &[Finding]) -> String {
     }
     let of = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
     let counts = [Severity::Error, Severity::Warn, Severity::Ok].map(of);
-    text + &format!("{} errors, {} warnings, {} as they should be\n", counts[0], counts[1], counts[2])
+    text + &format!("{} errors, {} warnings, {} ok\n", counts[0], counts[1], counts[2])
 }
 
 /// For scripts.

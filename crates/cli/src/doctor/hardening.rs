@@ -1,5 +1,5 @@
-//! `streamkeeper doctor --security`: the list of docs/cluster.md (Hardening), gone through: pure but for the permissions of directories on this
-//! machine.
+//! `streamkeeper doctor --security`: evaluates the checklist in docs/cluster.md (Hardening). Its only I/O is
+//! reading the permissions of local directories.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use streamkeeper_node::NO_SECRET_KEY;
 
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, ServerFacts, host};
 
-/// What is to be said of a line of the list.
+/// The result of one checklist item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Ok,
@@ -30,7 +30,7 @@ impl State {
     }
 }
 
-/// A line of the list.
+/// One item of the hardening checklist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Item {
     state: State,
@@ -53,17 +53,20 @@ fn unknown(check: &'static str, seen: impl Into<String>, change: &str) -> Item {
     Item { state: State::Unknown, ..not_ok(check, seen, change) }
 }
 
-const LOGIN: &str = "security.rest.users, which `streamkeeper user add` writes; or security.rest.oidc.*";
-const REST_TLS: &str = "security.ssl.rest.enabled, with security.ssl.rest.cert and .key";
+const LOGIN: &str =
+    "set security.rest.users to a file that `streamkeeper user add` writes, or set security.rest.oidc.*";
+const REST_TLS: &str = "set security.ssl.rest.enabled, with security.ssl.rest.cert and .key";
 const INTERNAL_TLS: &str =
-    "security.ssl.internal.enabled, with security.ssl.internal.cert, .key and .ca, on all hosts";
-const ZNODES: &str = "with users, `standalone` sees to it at its next start; hosts: security.hosts.secret; other clusters: \
-                      high-availability.zookeeper.client.digest and .acl: creator";
-const PORTS: &str = "a firewall that lets only the cluster's hosts reach the ports for clients (2181) and between keepers (2888, 3888)";
-const PASSWORDS: &str = "STREAMKEEPER_SECRET_KEY_FILE for all JobManagers and TaskManagers, or security.hosts.secret; then create the tables and submit \
-                         the jobs again";
+    "set security.ssl.internal.enabled, with security.ssl.internal.cert, .key and .ca, on all hosts";
+const ZNODES: &str = "`standalone` with users protects its znodes at its next start; with --hosts, set \
+ security.hosts.secret; for other clusters, set high-availability.zookeeper.client.digest and .acl: \
+ creator";
+const PORTS: &str = "use a firewall that lets only the cluster's hosts reach ZooKeeper's client port (2181) and its \
+ quorum and election ports (2888, 3888)";
+const PASSWORDS: &str = "set STREAMKEEPER_SECRET_KEY_FILE for all JobManagers and TaskManagers, or security.hosts.secret; \
+ then create the tables and submit the jobs again";
 const FILES: &str = "chmod 700, and UMask=0077 for the service";
-const AUDIT: &str = "env.log.dir, or security.rest.audit-log: PATH";
+const AUDIT: &str = "set env.log.dir, or security.rest.audit-log: PATH";
 
 /// The list, in the manual's order.
 pub(super) fn go_through(facts: &Facts) -> Vec<Item> {
@@ -72,7 +75,7 @@ pub(super) fn go_through(facts: &Facts) -> Vec<Item> {
         Err(reason) => {
             let checks =
                 [("login", LOGIN), ("rest", REST_TLS), ("processes", INTERNAL_TLS), ("audit", AUDIT)];
-            let seen = format!("the JobManager's configuration is not known: {reason}");
+            let seen = format!("the JobManager's configuration is unknown: {reason}");
             checks.map(|(check, change)| unknown(check, seen.as_str(), change)).into()
         }
     };
@@ -99,36 +102,33 @@ fn of_cluster(cluster: &ClusterFacts, facts: &Facts) -> Vec<Item> {
     let audit = get("security.rest.audit-log").map_or(has_log, |path| !path.eq_ignore_ascii_case("none"));
     vec![
         match has_login {
-            true => ok("login", "the REST API asks for a login"),
+            true => ok("login", "the REST API requires authentication"),
             false => not_ok(
                 "login",
-                "whoever reaches the REST API can run jobs, with the rights of the processes",
+                "anyone who can reach the REST API can run jobs with the privileges of the cluster's \
+                 processes",
                 LOGIN,
             ),
         },
         match (rest_tls, is_local("rest.bind-address")) {
-            (true, _) => ok("rest", "the REST API speaks TLS"),
-            (false, true) => ok("rest", "the REST API is reached from its own machine only"),
-            (false, false) => {
-                not_ok("rest", "passwords for the REST API can be read on the network", REST_TLS)
-            }
+            (true, _) => ok("rest", "the REST API uses TLS"),
+            (false, true) => ok("rest", "the REST API is reachable from localhost only"),
+            (false, false) => not_ok("rest", "REST API passwords cross the network unencrypted", REST_TLS),
         },
         match (is_true("security.ssl.internal.enabled"), is_local("jobmanager.bind-host") && local_workers) {
-            (true, _) => {
-                ok("processes", "JobManagers and TaskManagers speak TLS, with certificates on both sides")
-            }
+            (true, _) => ok("processes", "JobManagers and TaskManagers use mutual TLS"),
             (false, true) => {
-                ok("processes", "JobManagers and TaskManagers are reached from their own machine only")
+                ok("processes", "JobManagers and TaskManagers are reachable from localhost only")
             }
             (false, false) => not_ok(
                 "processes",
-                "who reaches the ports of JobManagers and TaskManagers can take part",
+                "anyone who can reach the JobManager and TaskManager ports can join the cluster",
                 INTERNAL_TLS,
             ),
         },
         match (has_login, audit) {
             (true, true) => ok("audit", "changes are in the audit log, with their users"),
-            (false, true) => not_ok("audit", "without a login the audit log names nobody", LOGIN),
+            (false, true) => not_ok("audit", "without authentication, the audit log records no users", LOGIN),
             (_, false) => not_ok("audit", "there is no audit log", AUDIT),
         },
     ]
@@ -139,16 +139,16 @@ fn znodes(facts: &Facts) -> Item {
     match (znodes.open.as_slice(), &facts.session) {
         ([first, ..], _) => not_ok(
             "znodes",
-            format!("anybody may write to {} znodes, such as {first}", znodes.open.len()),
+            format!("anyone can write to {} znodes, such as {first}", znodes.open.len()),
             ZNODES,
         ),
         ([], Some(Ok(_))) if znodes.there => {
-            ok("znodes", "what the cluster keeps in ZooKeeper is for itself")
+            ok("znodes", "the cluster's znodes are restricted to the cluster")
         }
         _ if !znodes.refused.is_empty() => {
-            ok("znodes", "who has no login may not look at what the cluster keeps in ZooKeeper")
+            ok("znodes", "unauthenticated clients cannot read the cluster's znodes")
         }
-        _ => unknown("znodes", "ZooKeeper, or the cluster in it, was not found", ZNODES),
+        _ => unknown("znodes", "ZooKeeper, or the cluster's znodes, could not be found", ZNODES),
     }
 }
 
@@ -156,16 +156,16 @@ fn keepers(facts: &Facts) -> Item {
     let has = |key| facts.cluster.as_ref().is_ok_and(|cluster| cluster.configuration.contains_key(key));
     let is_local = |address: &str| matches!(host(address), "localhost" | "127.0.0.1" | "[::1]");
     match facts.servers.as_slice() {
-        [] => unknown("keepers", "no server of ZooKeeper is known", PORTS),
+        [] => unknown("keepers", "no ZooKeeper server is known", PORTS),
         servers if servers.iter().all(|server| is_local(&server.address)) && facts.ensemble.len() < 2 => {
-            ok("keepers", "ZooKeeper is used on its own machine")
+            ok("keepers", "ZooKeeper is used on localhost")
         }
         servers
             if has("security.hosts.secret") && servers.iter().all(|server| is_of_hosts(facts, server)) =>
         {
-            ok("keepers", "only hosts with the common secret can join the keepers")
+            ok("keepers", "only hosts with the shared secret can join the ensemble")
         }
-        _ => unknown("keepers", "who reaches the ports of ZooKeeper is not seen from here", PORTS),
+        _ => unknown("keepers", "cannot determine from here who can reach ZooKeeper's ports", PORTS),
     }
 }
 
@@ -182,13 +182,13 @@ fn passwords(facts: &Facts) -> Item {
     let mut told = managers.chain(facts.task_managers.iter().map(|worker| &worker.warning)).flatten();
     match plain {
         0 if told.any(|told| told.contains(NO_SECRET_KEY)) => {
-            not_ok("passwords", "processes have no key to seal passwords in SQL", PASSWORDS)
+            not_ok("passwords", "the processes have no key to encrypt passwords in SQL", PASSWORDS)
         }
-        0 if facts.znodes.there => ok("passwords", "no password in SQL can be read in ZooKeeper"),
+        0 if facts.znodes.there => ok("passwords", "ZooKeeper holds no plaintext passwords in SQL"),
         0 => unknown("passwords", "no statements were found", PASSWORDS),
         plain => not_ok(
             "passwords",
-            format!("{plain} statements in ZooKeeper have passwords that can be read"),
+            format!("{plain} statements in ZooKeeper have plaintext passwords"),
             PASSWORDS,
         ),
     }
@@ -213,11 +213,11 @@ fn files(facts: &Facts) -> Item {
         facts.task_managers.iter().filter_map(|worker| worker.warning.as_ref()).flat_map(|told| told.lines());
     match told.filter(|told| told.contains("chmod 700")).chain(open).next() {
         Some(open) if open.starts_with('/') => {
-            not_ok("files", format!("other users of this machine can look into {open}"), FILES)
+            not_ok("files", format!("other users of this machine can read {open}"), FILES)
         }
         Some(told) => not_ok("files", told, FILES),
         None if !facts.task_managers.is_empty() || !closed.is_empty() => {
-            ok("files", "no TaskManager has data that other users can look at")
+            ok("files", "no TaskManager has data that other users can read")
         }
         None => {
             unknown("files", "no TaskManager was found, and the directories are not on this machine", FILES)

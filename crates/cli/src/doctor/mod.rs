@@ -1,14 +1,17 @@
-//! `streamkeeper doctor`: what is wrong with a cluster and its ZooKeeper, or soon will be, and what to change.
+//! `streamkeeper doctor`: diagnoses current and imminent problems of a cluster and its ZooKeeper, and
+//! suggests remedies.
 //!
-//! First everything is looked at (`zookeeper_facts`, `cluster_facts`: what may fail there is itself a fact), then judged. Invariant: nothing stays that was
-//! made for it: the one znode that is written to is ephemeral, and deleted.
+//! It first collects facts (`zookeeper_facts`, `cluster_facts`; a failure to collect is itself a fact), and
+//! then evaluates them. Invariant: it leaves nothing behind. The only znode that it writes is ephemeral, and
+//! is deleted.
 //!
-//! - `facts`: what was seen; `finding`: what follows, and how it is printed
-//! - `zookeeper_facts`: the servers, by four-letter words, the admin server and sessions; `cluster_facts`: the JobManagers
-//! - `servers`, `ensemble`, `znodes`, `processes`: the judgement, by topic (pure)
-//! - `alerts`: what the cluster itself finds wrong with its jobs; `tables`: whether materialized tables can be read
-//! - `slots`: databases that keep their log for nobody; `stuck_tasks`: tasks that do not stop
-//! - `hardening`: what a cluster is closed by, for `--security`
+//! - `facts`: the collected data; `finding`: results and their output
+//! - `zookeeper_facts`: queries ZooKeeper with four-letter words, the admin server and sessions;
+//!   `cluster_facts`: queries the JobManagers
+//! - `servers`, `ensemble`, `znodes`, `processes`: the checks, by topic (no I/O)
+//! - `alerts`: the cluster's own alerts; `tables`: whether materialized tables are readable
+//! - `slots`: orphaned replication slots; `stuck_tasks`: tasks that do not stop
+//! - `hardening`: the security checklist, for `--security`
 
 mod alerts;
 mod cluster_facts;
@@ -74,7 +77,7 @@ pub(crate) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
         print(&if args.json { hardening::as_json(&items) } else { hardening::as_text(&items) })?;
         return match hardening::wrong(&items) {
             0 => Ok(()),
-            wrong => Err(Failure::job(format!("{wrong} of {} are not ok", items.len()))),
+            wrong => Err(Failure::job(format!("{wrong} of {} checks are not ok", items.len()))),
         };
     }
     let findings = judge(&facts);

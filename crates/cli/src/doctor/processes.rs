@@ -1,4 +1,4 @@
-//! The judgement on JobManagers and TaskManagers: pure.
+//! `doctor` checks of JobManagers and TaskManagers. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use streamkeeper_cluster::alerts::rules::{NO_LEADER, NO_STANDBY, SLOTS, ZOOKEEPE
 use super::facts::{ClusterFacts, Facts, JobManagerFacts, TaskManagerFacts, host};
 use super::finding::Finding;
 
-/// Clocks that differ by more mislead whoever reads logs and events, in milliseconds; JobManagers tell full seconds.
+/// A larger clock skew makes logs and events misleading. JobManagers report their time in whole seconds.
 const CLOCK_MS: i64 = 2_000;
 
-/// Not a file system, but as good as one that all hosts share.
+/// Stands for S3, which counts as a file system that all hosts share.
 pub(super) const S3: &str = "s3";
 
 /// File systems that several hosts can share.
@@ -35,14 +35,17 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         Ok(cluster) => {
             findings.push(Finding::ok(
                 "jobmanager",
-                format!("the cluster answers at {}, {} jobs run", cluster.address, cluster.running_jobs),
+                format!(
+                    "the cluster responds at {}, with {} running jobs",
+                    cluster.address, cluster.running_jobs
+                ),
             ));
             Some(cluster)
         }
         Err(reason)
             if facts.job_managers.is_empty() && !facts.znodes.there && facts.znodes.refused.is_empty() =>
         {
-            findings.push(Finding::ok("jobmanager", format!("none was asked: {reason}")));
+            findings.push(Finding::ok("jobmanager", format!("none was queried: {reason}")));
             None
         }
         Err(reason) => {
@@ -96,8 +99,9 @@ fn open_doors(facts: &Facts) -> Vec<Finding> {
         .chain(workers)
         .flat_map(|(id, told)| told.iter().flat_map(|told| told.lines()).map(move |line| (id, line)));
     let of = |(id, warning): (&String, &str)| {
-        let why = "whoever submits a job reads and writes what the cluster's processes can";
-        let change = "as it says (streamkeeper doctor --security lists all of it), or let only those reach the port who may";
+        let why = "anyone who submits a job can read and write whatever the cluster's processes can";
+        let change = "follow the warning (streamkeeper doctor --security lists all checks), or restrict who can \
+         reach the port";
         Finding::warn("open", format!("{id}: {warning}"), why, change)
     };
     told.map(of).collect()
@@ -111,34 +115,45 @@ fn versions(facts: &Facts) -> Vec<Finding> {
             Some(Ok(version)) => drop(versions.insert(version)),
             Some(Err(reason)) => {
                 let seen = format!("{} at {}: {reason}", manager.id, manager.rest_address);
-                let why = "it stands for election, and clients that are sent to it get no answer";
-                findings.push(Finding::warn("jobmanager", seen, why, "rest.address and rest.port, as others reach it; or its process is gone, and its session will end"));
+                let why = "it takes part in the election, but clients that are sent to it get no response";
+                findings.push(Finding::warn(
+                    "jobmanager",
+                    seen,
+                    why,
+                    "set rest.address and rest.port to values that clients can reach; if its process is \
+                 gone, its session will expire",
+                ));
             }
             None => {}
         }
     }
     let of_workers = facts.task_managers.iter().map(|worker| match worker.version.as_str() {
-        "" => "an older one",
+        "" => "an older version",
         version => version,
     });
     versions.extend(of_workers);
     if versions.iter().any(|version| *version != facts.version) {
         let seen = format!(
-            "processes run {}; this is {}",
+            "the processes run {}; this command is {}",
             versions.into_iter().collect::<Vec<_>>().join(", "),
             facts.version
         );
-        let why = "another version may plan a job differently; then it takes no tasks of it";
+        let why = "another version may plan a job differently, and then runs none of its tasks";
         findings.push(Finding::warn("version", seen, why, "run the same version everywhere"));
     } else if !versions.is_empty() {
-        findings.push(Finding::ok("version", format!("all processes run {}, as this one", facts.version)));
+        findings.push(Finding::ok(
+            "version",
+            format!("all processes run {}, the same as this command", facts.version),
+        ));
     }
     findings
 }
 
 fn clocks(facts: &Facts) -> Vec<Finding> {
-    let (why, change) =
-        ("times of logs, events and processing time differ from host to host", "keep all clocks by NTP");
+    let (why, change) = (
+        "processing time and the timestamps of logs and events differ between hosts",
+        "synchronize all clocks with NTP",
+    );
     // Of a second that is told in full, half is on either side.
     let managers =
         facts.job_managers.iter().filter_map(|manager| Some((&manager.id, manager.clock_ms? + 500)));
@@ -184,7 +199,7 @@ fn slots(cluster: &ClusterFacts, workers: &[TaskManagerFacts]) -> Finding {
     }
     if used > cluster.slots - largest {
         let why = format!(
-            "when the largest TaskManager dies, {} slots are missing, and jobs wait",
+            "if the largest TaskManager dies, the cluster is {} slots short, and jobs wait",
             used - (cluster.slots - largest)
         );
         return Finding::warn("slots", seen, &why, change);
@@ -207,15 +222,16 @@ fn checkpoints(facts: &Facts, cluster: &ClusterFacts) -> Option<Finding> {
         )
     };
     let (why, change) = (
-        "a TaskManager on another host does not find what it is to restore, and jobs fail at their first restart",
-        "a directory that all hosts share (NFS, …), mounted at the same place everywhere",
+        "a TaskManager on another host cannot find the state to restore, so jobs fail at their first \
+         restart",
+        "use a directory that all hosts share (NFS, …), mounted at the same path everywhere",
     );
     if let Some(problem) = &cluster.checkpoint_problem {
         return Some(Finding::warn(
             "checkpoints",
             format!("{directory} cannot be reached from here: {problem}"),
             "if the cluster's processes cannot either, checkpoints fail, and jobs cannot be restored",
-            "s3.endpoint, s3.access-key and s3.secret-key, here and in the processes' configuration",
+            "check s3.endpoint, s3.access-key and s3.secret-key, here and in the processes' configuration",
         ));
     }
     Some(match cluster.checkpoint_file_system.as_deref() {
@@ -302,7 +318,7 @@ mod tests {
         }
         assert_eq!(told(&full, "standby").0, Severity::Warn);
         let (severity, slots) = told(&full, "slots");
-        assert!(severity == Severity::Warn && slots.contains("2 slots are missing"), "{slots}");
+        assert!(severity == Severity::Warn && slots.contains("2 slots short"), "{slots}");
         assert_eq!(told(&full, "checkpoints").0, Severity::Warn);
         let mut away = facts();
         if let Ok(cluster) = &mut away.cluster {
@@ -322,7 +338,7 @@ mod tests {
         mixed.task_managers[1].ahead_ms = 5_000;
         mixed.job_managers[0].clock_ms = Some(-9_000);
         mixed.job_managers[1].version = Some(Err("refused".into()));
-        assert!(told(&mixed, "version").1.contains("1, an older one"));
+        assert!(told(&mixed, "version").1.contains("1, an older version"));
         let clocks = judge(&mixed).iter().filter(|finding| finding.check == "clock").count();
         assert_eq!((clocks, told(&mixed, "jobmanager").0), (2, Severity::Warn));
         mixed.cluster = Err("nobody leads".into());

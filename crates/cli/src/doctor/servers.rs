@@ -1,4 +1,4 @@
-//! The judgement on the ZooKeeper servers: pure.
+//! `doctor` checks of individual ZooKeeper servers and of a test session. Performs no I/O.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,22 +10,22 @@ use super::finding::Finding;
 use super::zookeeper_facts::middle_and_worst;
 use crate::zookeeper_probe::negotiated;
 
-/// Persistent watches are there since then.
+/// The first ZooKeeper version with persistent watches.
 const OLDEST: (u32, u32) = (3, 6);
 
-/// Writes take longer than this on disks that are shared or slow, in milliseconds.
+/// Writes take longer than this on shared or slow disks.
 const SLOW_WRITE_MS: f64 = 20.0;
 
-/// Sessions end when writes take this long, in milliseconds.
+/// Sessions expire when writes take this long.
 const LONG_WRITE_MS: f64 = 1_000.0;
 
-/// A sync of the log that takes longer is slow, in milliseconds.
+/// An fsync of the transaction log that takes longer than this is reported as slow.
 const SLOW_FSYNC_MS: f64 = 20.0;
 
-/// Clocks that differ by more mislead whoever reads logs and events, in milliseconds.
+/// A larger clock skew makes logs and events misleading.
 const CLOCK_MS: i64 = 1_000;
 
-/// The most that a server takes in `dataLogDir` before somebody should look, in bytes.
+/// The size of `dataLogDir` above which a warning is reported.
 const MUCH_LOG: f64 = (10u64 << 30) as f64;
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
@@ -42,8 +42,13 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
             "the servers have different versions: {}",
             versions.into_iter().collect::<Vec<_>>().join(", ")
         );
-        let why = "that is meant for the time of an upgrade only";
-        findings.push(Finding::warn("version", seen, why, "bring all servers to the newest of them"));
+        let why = "mixed versions are meant only for the duration of an upgrade";
+        findings.push(Finding::warn(
+            "version",
+            seen,
+            why,
+            "upgrade all servers to the newest of these versions",
+        ));
     }
     findings.extend(ensemble(facts));
     match &facts.session {
@@ -51,8 +56,8 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         Some(Err(reason)) => findings.push(Finding::error(
             "session",
             reason.clone(),
-            "without a session there is no cluster",
-            "see the servers' logs",
+            "the cluster cannot work without a ZooKeeper session",
+            "check the servers' logs",
         )),
         None => {}
     }
@@ -65,21 +70,21 @@ fn reach(facts: &Facts) -> Vec<Finding> {
     for server in &facts.servers {
         match &server.unreachable {
             None => {
-                let mode = server.mode().unwrap_or("it does not say its mode");
+                let mode = server.mode().unwrap_or("mode not reported");
                 findings.push(Finding::ok("reach", format!("{}: {mode}", server.address)));
             }
             Some(reason) => {
                 let seen = format!("{}: {reason}", server.address);
-                let change = "start the server, or take it out of high-availability.zookeeper.quorum";
+                let change = "start the server, or remove it from high-availability.zookeeper.quorum";
                 findings.push(if gone * 2 >= all {
                     Finding::error(
                         "reach",
                         seen,
-                        "without a majority of its servers nothing can be written",
+                        "without a majority of its servers, ZooKeeper accepts no writes",
                         change,
                     )
                 } else {
-                    Finding::warn("reach", seen, "one more that fails may be one too many", change)
+                    Finding::warn("reach", seen, "one more failure may cost the quorum", change)
                 });
             }
         }
@@ -87,9 +92,9 @@ fn reach(facts: &Facts) -> Vec<Finding> {
     if all == 0 {
         findings.push(Finding::error(
             "reach",
-            "no server is named",
-            "there is nothing to look at",
-            "name servers with --zookeeper",
+            "no server is configured",
+            "there is nothing to check",
+            "specify servers with --zookeeper",
         ));
     }
     findings
@@ -105,13 +110,14 @@ fn version(server: &ServerFacts) -> Finding {
     let Some(version) = server.version() else {
         return Finding::ok(
             "version",
-            format!("{}: not known, since srvr and mntr are not answered", server.address),
+            format!("{}: unknown, because the server does not respond to srvr and mntr", server.address),
         );
     };
     let seen = format!("{}: ZooKeeper {version}", server.address);
     match numbers(version) {
         Some(numbers) if numbers < OLDEST => {
-            let why = "persistent watches, which came with 3.6, are replaced by many one-shot ones: more requests, and slower news";
+            let why = "persistent watches (added in 3.6) are replaced by many one-time watches: more requests, \
+             and slower notifications";
             Finding::error("version", seen, why, "upgrade the server to 3.6 or later")
         }
         _ => Finding::ok("version", seen),
@@ -122,13 +128,14 @@ fn words(server: &ServerFacts) -> Option<Finding> {
     let silent: Vec<&str> =
         server.words.iter().filter(|(_, answer)| answer.is_none()).map(|(word, _)| *word).collect();
     (!silent.is_empty()).then(|| {
-        let seen = format!("{}: {} not answered", server.address, silent.join(", "));
-        let why = "what they would tell (mode, latencies, limits) was not looked at";
+        let seen = format!("{}: no response to {}", server.address, silent.join(", "));
+        let why = "the mode, latencies and limits that these commands report were not checked";
         Finding::warn(
             "words",
             seen,
             why,
-            "4lw.commands.whitelist=srvr,mntr,conf,ruok in zoo.cfg, if the port is not open to the world",
+            "set 4lw.commands.whitelist=srvr,mntr,conf,ruok in zoo.cfg, if the port is not publicly \
+             reachable",
         )
     })
 }
@@ -136,7 +143,7 @@ fn words(server: &ServerFacts) -> Option<Finding> {
 fn fsync(server: &ServerFacts) -> Option<Finding> {
     let (mean, worst) = (server.number("avg_fsynctime")?, server.number("max_fsynctime").unwrap_or(0.0));
     let seen = format!(
-        "{}: a sync of the log takes {mean:.1} ms on average, {worst:.0} ms at worst",
+        "{}: an fsync of the transaction log takes {mean:.1} ms on average, {worst:.0} ms at worst",
         server.address
     );
     let (why, change) = (ZOOKEEPER_DISK.means, ZOOKEEPER_DISK.change);
@@ -149,8 +156,8 @@ fn fsync(server: &ServerFacts) -> Option<Finding> {
 
 fn purge(server: &ServerFacts) -> Finding {
     let logs = server.number("dataLogSize").unwrap_or(0.0);
-    let change = "autopurge.purgeInterval=1 and autopurge.snapRetainCount=3 in zoo.cfg";
-    let why = "snapshots and logs are kept for ever, until the disk is full: then nothing can be written";
+    let change = "set autopurge.purgeInterval=1 and autopurge.snapRetainCount=3 in zoo.cfg";
+    let why = "snapshots and logs are never purged; once the disk is full, all writes fail";
     match server.purge_interval {
         Some(0) => {
             Finding::warn("purge", format!("{}: autopurge.purgeInterval is 0", server.address), why, change)
@@ -165,7 +172,7 @@ fn purge(server: &ServerFacts) -> Finding {
         None => Finding::ok(
             "purge",
             format!(
-                "{}: not known, since the admin server does not answer; {:.0} MiB of logs",
+                "{}: unknown, because the admin server does not respond; {:.0} MiB of logs",
                 server.address,
                 logs / f64::from(1 << 20)
             ),
@@ -179,44 +186,52 @@ fn ensemble(facts: &Facts) -> Vec<Finding> {
     let voters = if known > 0 { known } else { facts.servers.len() };
     let standalone = facts.servers.iter().any(|server| server.mode() == Some("standalone"));
     if standalone && facts.servers.len() > 1 {
-        let seen = format!("{} servers are named, and at least one runs by itself", facts.servers.len());
-        let why = "each has data of its own: who connects to another one finds another cluster, and two JobManagers lead";
+        let seen = format!(
+            "{} servers are configured, and at least one runs in standalone mode",
+            facts.servers.len()
+        );
+        let why = "each has its own data: clients of different servers see different clusters, and two \
+         JobManagers can lead";
         findings.push(Finding::error(
             "ensemble",
             seen,
             why,
-            "name one server, or make them an ensemble (server.N in zoo.cfg)",
+            "configure only one server, or make them an ensemble (server.N in zoo.cfg)",
         ));
     } else if standalone || voters == 1 {
         let seen = "1 server".to_owned();
         findings.push(if facts.job_managers.len() > 1 {
-            let why = "several JobManagers stand by for each other, and nobody for ZooKeeper: while it is away, checkpoints wait";
-            Finding::warn("ensemble", seen, why, "three servers on three hosts")
+            let why =
+                "the JobManagers are redundant, but ZooKeeper is not: while it is down, checkpoints wait";
+            Finding::warn("ensemble", seen, why, "run three servers on three hosts")
         } else {
             Finding::ok("ensemble", seen)
         });
     } else if voters > 1 && voters % 2 == 0 {
-        let seen = format!("{voters} servers vote");
-        let why =
-            "it survives no more failures than with one server less, and every write waits for one more";
+        let seen = format!("{voters} voting servers");
+        let why = "the ensemble tolerates no more failures than with one server less, and every write \
+             waits for one more server";
         findings.push(Finding::warn(
             "ensemble",
             seen,
             why,
-            format!("{} servers, or make one an observer", voters + 1),
+            format!("run {} servers, or make one an observer", voters + 1),
         ));
     } else if voters > 1 {
-        findings.push(Finding::ok("ensemble", format!("{voters} servers vote")));
+        findings.push(Finding::ok("ensemble", format!("{voters} voting servers")));
     }
     if known > 0 && facts.ensemble.len() > facts.servers.len() {
-        let seen =
-            format!("the ensemble has {} servers, {} are named", facts.ensemble.len(), facts.servers.len());
-        let why = "when those that are named are gone, the others are not asked";
+        let seen = format!(
+            "the ensemble has {} servers, but {} are configured",
+            facts.ensemble.len(),
+            facts.servers.len()
+        );
+        let why = "if the configured servers are down, the others are not tried";
         findings.push(Finding::warn(
             "ensemble",
             seen,
             why,
-            "name all of them in high-availability.zookeeper.quorum",
+            "list all of them in high-availability.zookeeper.quorum",
         ));
     }
     findings
@@ -231,7 +246,7 @@ fn session(facts: &Facts, session: &SessionFacts) -> Vec<Finding> {
             let seen = format!("a write takes {write:.1} ms ({worst:.1} ms at worst), a read {read:.1} ms");
             let change = ZOOKEEPER_LATENCY.change;
             findings.push(if write > LONG_WRITE_MS {
-                Finding::error("latency", seen, "sessions will expire, and leaders change", change)
+                Finding::error("latency", seen, "sessions will expire, causing leader changes", change)
             } else if write > SLOW_WRITE_MS {
                 Finding::warn("latency", seen, ZOOKEEPER_LATENCY.means, change)
             } else {
@@ -239,12 +254,12 @@ fn session(facts: &Facts, session: &SessionFacts) -> Vec<Finding> {
             });
         }
         Err(reason) => {
-            let why = "a JobManager with the same rights cannot work";
+            let why = "a JobManager with the same permissions cannot work";
             findings.push(Finding::error(
                 "latency",
-                format!("nothing can be written: {reason}"),
+                format!("cannot write to ZooKeeper: {reason}"),
                 why,
-                "see the ACLs and quotas there, and whether the server has room",
+                "check the ACLs and quotas, and the server's free disk space",
             ));
         }
     }
@@ -255,8 +270,8 @@ fn session(facts: &Facts, session: &SessionFacts) -> Vec<Finding> {
             Finding::warn(
                 "clock",
                 seen,
-                "times of logs, events and checkpoints cannot be compared",
-                "keep all clocks by NTP",
+                "the timestamps of logs, events and checkpoints are not comparable",
+                "synchronize all clocks with NTP",
             )
         } else {
             Finding::ok("clock", seen)
@@ -270,36 +285,37 @@ fn timeout(facts: &Facts, session: &SessionFacts) -> Finding {
     let (asked, granted) = (ms(session.asked), ms(session.granted));
     let tick = facts.servers.iter().find_map(|server| server.number("tickTime"));
     let seen = match tick {
-        Some(tick) => format!("{granted} ms granted of {asked} ms; tickTime {tick} ms"),
-        None => format!("{granted} ms granted of {asked} ms"),
+        Some(tick) => format!("{granted} ms granted of {asked} ms requested; tickTime {tick} ms"),
+        None => format!("{granted} ms granted of {asked} ms requested"),
     };
     if asked != granted {
         let why = if granted < asked {
-            "sessions end sooner than configured: a short outage then costs a change of leader"
+            "sessions expire sooner than configured, so a short outage causes a leader change"
         } else {
-            "a host that is cut off is noticed later than configured"
+            "a partitioned host is detected later than configured"
         };
         let limits = tick.map_or(String::new(), |tick| {
             let tick = Duration::from_secs_f64(tick / 1000.0);
             format!(
-                " (it grants 2 to 20 ticks unless told otherwise: {} to {} ms)",
+                " (by default a server grants 2 to 20 ticks: {} to {} ms)",
                 ms(negotiated(Duration::ZERO, tick)),
                 ms(negotiated(Duration::MAX, tick))
             )
         });
         let change = format!(
-            "minSessionTimeout and maxSessionTimeout of the servers{limits}, or high-availability.zookeeper.client.session-timeout"
+            "adjust the servers' minSessionTimeout and maxSessionTimeout{limits}, or \
+             high-availability.zookeeper.client.session-timeout"
         );
         return Finding::warn("session", seen, why, change);
     }
     let short = tick.is_some_and(|tick| granted as f64 <= 2.0 * tick);
     if short {
-        let why = "at two ticks or less, one late ping ends a session";
+        let why = "with a timeout of two ticks or less, one late ping expires a session";
         return Finding::warn(
             "session",
             seen,
             why,
-            "a longer high-availability.zookeeper.client.session-timeout, or a shorter tickTime",
+            "raise high-availability.zookeeper.client.session-timeout, or lower tickTime",
         );
     }
     Finding::ok("session", seen)
@@ -358,7 +374,10 @@ mod tests {
         assert_eq!(severity(&of(4), "ensemble"), Severity::Warn);
         let mut named = of(3);
         named.ensemble = (1..=5).map(|id| Member { id: id.to_string(), observer: id > 3 }).collect();
-        assert!(worst(&named, "ensemble").is_some_and(|(_, seen)| seen.contains("5 servers, 3 are named")));
+        assert!(
+            worst(&named, "ensemble")
+                .is_some_and(|(_, seen)| seen.contains("5 servers, but 3 are configured"))
+        );
         let alone = |count| facts((0..count).map(|_| server("zk_server_state\tstandalone\n", "")).collect());
         let mut one = alone(1);
         assert_eq!(

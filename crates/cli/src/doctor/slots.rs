@@ -1,4 +1,5 @@
-//! Databases whose log is followed. What a job that is gone has left there fills the server's disk, and nobody would look for it here.
+//! The `doctor` check for orphaned replication slots. A slot that an ended job left behind retains WAL until
+//! the database's disk is full, and is easy to overlook.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use streamkeeper_sql::parser::{Statement, parse_script};
 use super::facts::{Facts, SlotFacts};
 use super::finding::Finding;
 
-/// Databases that are asked.
+/// Maximum number of databases that are queried.
 const MAX_DATABASES: usize = 20;
 
 /// The slots of the tables that are made by a script.
@@ -32,8 +33,8 @@ pub(super) fn look(statements: &[String]) -> SlotFacts {
     for (place, options) in databases.iter().take(MAX_DATABASES) {
         if options.values().any(|value| is_sealed(value)) {
             facts.problems.push(format!(
-                "the login for {place} is sealed; let {KEY_FILE_ENV} name the file with the cluster's key, which is `secret-key` in the data \
-                 directory of `standalone`"
+                "the credentials for {place} are encrypted; set {KEY_FILE_ENV} to the file with the \
+                 cluster's key, which is `secret-key` in the data directory of `standalone`"
             ));
             continue;
         }
@@ -50,27 +51,31 @@ pub(super) fn look(statements: &[String]) -> SlotFacts {
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let SlotFacts { databases, unread, problems } = &facts.slots;
-    let why = "a server keeps its log for each slot until somebody reads it, at last until its disk is full";
+    let why = "the server retains WAL for each slot until it is consumed, and eventually fills its disk";
     let left = unread.iter().map(|unread| {
         let Slot { name, place, drop } = &unread.slot;
         let seen = format!(
-            "slot '{name}' of {place} is read by nobody, and {} MiB of the server's log are kept for it",
+            "replication slot '{name}' of {place} has no consumer, and retains {} MiB of WAL",
             unread.bytes >> 20
         );
         Finding::warn(
             "replication",
             seen,
             why,
-            format!("start the job again that reads it, or run there: {drop}"),
+            format!("restart the job that reads it, or run this on that database: {drop}"),
         )
     });
     let unknown = problems.iter().map(|reason| {
-        let change = "see to it that the database can be reached from here, by the login that the table has";
-        Finding::warn("replication", format!("nobody knows which slots are read: {reason}"), why, change)
+        let change =
+            "make sure that the database is reachable from this machine with the table's credentials";
+        Finding::warn("replication", format!("cannot check the replication slots: {reason}"), why, change)
     });
     let mut findings: Vec<Finding> = left.chain(unknown).collect();
     if *databases > 0 && findings.is_empty() {
-        findings.push(Finding::ok("replication", format!("all slots of {databases} databases are read")));
+        findings.push(Finding::ok(
+            "replication",
+            format!("all replication slots of {databases} databases are in use"),
+        ));
     }
     findings
 }

@@ -1,4 +1,5 @@
-//! Tasks that were told to stop and did not: their TaskManagers go on without them.
+//! The `doctor` check for abandoned tasks: those that did not stop when cancelled, and that their
+//! TaskManagers no longer wait for.
 
 use serde_json::Value;
 
@@ -13,18 +14,25 @@ pub(super) fn of(details: &Value) -> Vec<String> {
         let since =
             since.map_or_else(String::new, |at| format!(" since {} (UTC)", at.format("%Y-%m-%d %H:%M:%S")));
         let text = |key: &str| task[key].as_str().unwrap_or_default();
-        format!("{} of job {} hangs{since}", text("task"), text("job"))
+        format!("{} of job {} is stuck{since}", text("task"), text("job"))
     };
     tasks.map(told).collect()
 }
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let workers = facts.task_managers.iter().filter(|worker| !worker.left_behind.is_empty());
-    let why = "it was told to stop and does not: a database, a file system or a function that it has called gives no answer. Its job goes on or has \
-               ended without it, but its memory and connections are held";
+    let why = "the task was cancelled but does not stop: a database, file system or function that it called \
+     does not respond. Its job has continued or ended without it, but its memory and connections are \
+     not released";
     let told = workers.map(|worker| {
         let seen = format!("{}: {}", worker.id, worker.left_behind.join("; "));
-        Finding::warn("hanging", seen, why, "mend what does not answer; if that is not enough, start this TaskManager again: jobs go on from their checkpoints")
+        Finding::warn(
+            "hanging",
+            seen,
+            why,
+            "fix the unresponsive system; if that is not enough, restart this TaskManager: jobs resume \
+         from their checkpoints",
+        )
     });
     told.collect()
 }

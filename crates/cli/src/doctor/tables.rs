@@ -1,4 +1,4 @@
-//! Whether the materialized tables can be read. Pure.
+//! The `doctor` check that materialized tables are readable and fresh. Performs no I/O.
 
 use streamkeeper_cluster::TableStatus;
 
@@ -8,7 +8,7 @@ use crate::output::numbers::{count, size};
 
 const CHECK: &str = "tables";
 
-/// Checkpoints of a table are ten seconds apart at most: rows that are older than this, in milliseconds, are held up.
+/// Rows older than this are reported as stale. A table's checkpoints are at most ten seconds apart.
 const OLD_MS: u64 = 60_000;
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
@@ -30,12 +30,12 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
 
 fn fault(TableStatus { table, jobid, state, age_ms, problem, .. }: &TableStatus) -> Option<Finding> {
     let (look, old) =
-        (format!("`streamkeeper info {jobid}` says what holds its job up"), "queries get old rows");
+        (format!("`streamkeeper info {jobid}` shows what delays its job"), "queries return stale rows");
     Some(match (problem, age_ms) {
         (Some(problem), _) => Finding::error(
             CHECK,
             format!("{table} cannot be read: {problem}"),
-            "queries of it fail, and jobs that follow it wait",
+            "queries on it fail, and jobs that follow it wait",
             look,
         ),
         _ if state == "SUSPENDED" => Finding::warn(

@@ -1,9 +1,9 @@
-//! The judgement on the cluster's znodes: pure.
+//! `doctor` checks of the cluster's znodes: sizes, child counts and ACLs. Performs no I/O.
 
 use super::facts::{Facts, ZnodeFacts};
 use super::finding::Finding;
 
-/// Of many, so many are named.
+/// Maximum number of znodes that a finding lists.
 const NAMED: usize = 5;
 
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
@@ -11,59 +11,70 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         &facts.znodes;
     let mut findings = Vec::new();
     if !refused.is_empty() {
-        let seen = format!("this login may not read {}", list(refused.iter().cloned()));
-        let why = "JobManagers and TaskManagers with the same login cannot work: nobody leads";
-        let change = "high-availability.zookeeper.client.digest, as it was when the cluster was made; or streamkeeper zk setAcl -R";
+        let seen = format!("these credentials cannot read {}", list(refused.iter().cloned()));
+        let why =
+            "JobManagers and TaskManagers with the same credentials cannot work, so no leader is elected";
+        let change = "set high-availability.zookeeper.client.digest to the value with which the cluster was \
+         created, or run streamkeeper zk setAcl -R";
         findings.push(Finding::error("acl", seen, why, change));
     }
     if !matches!(facts.session, Some(Ok(_))) || (!there && !refused.is_empty()) {
         return findings;
     }
     if !there {
-        let why = "no JobManager has been here, the cluster is elsewhere, or ZooKeeper has come back without its data";
-        let change = "high-availability.zookeeper.path.root and high-availability.cluster-id, as the JobManagers have them";
-        return vec![Finding::warn("znodes", format!("{root} is not there"), why, change)];
+        let why = "no JobManager has connected yet, the cluster uses another path or server, or ZooKeeper has \
+         lost its data";
+        let change = "set high-availability.zookeeper.path.root and high-availability.cluster-id to the values \
+         that the JobManagers use";
+        return vec![Finding::warn("znodes", format!("{root} does not exist"), why, change)];
     }
     findings.push(Finding::ok(
         "znodes",
-        format!("{count}{} below {root}", if *more { " looked at, and more there are," } else { "" }),
+        format!("{count}{} below {root}", if *more { " inspected (there are more)" } else { "" }),
     ));
     if let Some(reason) = unread {
-        let why = "not everything was looked at";
-        findings.push(Finding::warn("znodes", reason.clone(), why, "ask again when the servers answer"));
+        let why = "not all znodes were inspected";
+        findings.push(Finding::warn(
+            "znodes",
+            reason.clone(),
+            why,
+            "run the check again when the servers respond",
+        ));
     }
     if !large.is_empty() {
         let named = large.iter().map(|(path, bytes)| format!("{path} ({} KiB)", bytes >> 10));
-        let why = "documents over 256 KiB are refused, and ZooKeeper itself ends at 1 MiB; who reads such a one waits for it";
-        let change = "shorter scripts, fewer retained checkpoints, smaller configuration documents";
+        let why = "documents over 256 KiB are rejected, ZooKeeper's own limit is 1 MiB, and large znodes are \
+         slow to read";
+        let change = "use shorter scripts, fewer retained checkpoints, or smaller configuration documents";
         findings.push(Finding::warn("size", format!("over 64 KiB: {}", list(named)), why, change));
     }
     if !wide.is_empty() {
         let named = wide.iter().map(|(path, children)| format!("{path} ({children})"));
-        let why = "the answer to a list of them nears jute.maxbuffer, and ends connections beyond it";
+        let why =
+            "the response that lists them approaches jute.maxbuffer, beyond which connections are closed";
         findings.push(Finding::warn(
             "size",
             format!("many children: {}", list(named)),
             why,
-            "delete what nobody needs",
+            "delete unneeded znodes",
         ));
     }
     if !open.is_empty() {
         let seen = format!("anyone may write to {} of {count}: {}", open.len(), list(open.iter().cloned()));
-        let why = "whoever reaches the port can cancel jobs, change queries and take the leader's place";
-        let change = "high-availability.zookeeper.client.acl: creator, with a login, before the cluster's first start; or a firewall that \
-                      lets only the cluster's hosts reach the servers' ports";
+        let why = "anyone who can reach the port can cancel jobs, change queries and take over leadership";
+        let change = "set high-availability.zookeeper.client.acl: creator, with credentials, before the cluster's \
+         first start; or use a firewall that lets only the cluster's hosts reach the servers' ports";
         findings.push(Finding::warn("acl", seen, why, change));
     } else {
-        findings.push(Finding::ok("acl", "nothing that anyone may write to"));
+        findings.push(Finding::ok("acl", "no world-writable znodes"));
     }
     if !readable_secrets.is_empty() {
         let seen = format!("anyone may read {}", list(readable_secrets.iter().cloned()));
         findings.push(Finding::error(
             "acl",
             seen,
-            "secrets are not secret",
-            "streamkeeper zk setAcl -R: only the cluster's own login",
+            "secrets are exposed",
+            "restrict them to the cluster's own credentials with streamkeeper zk setAcl -R",
         ));
     }
     findings
@@ -119,6 +130,6 @@ mod tests {
         assert_eq!(acl[1], (Severity::Error, "anyone may read /s/secrets/x"));
         assert_eq!(judged(ZnodeFacts::default())[0].0, Severity::Warn);
         let refused = judged(ZnodeFacts { refused: vec!["/s".into()], ..ZnodeFacts::default() });
-        assert_eq!(refused, [(Severity::Error, "acl", "this login may not read /s".into())]);
+        assert_eq!(refused, [(Severity::Error, "acl", "these credentials cannot read /s".into())]);
     }
 }

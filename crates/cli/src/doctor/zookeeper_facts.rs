@@ -1,4 +1,5 @@
-//! A look at the servers and at the cluster's znodes. Everything is bounded in time and number.
+//! Collects `doctor` facts from the ZooKeeper servers and the cluster's znodes. Every step is bounded in time
+//! and size.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -19,19 +20,19 @@ use crate::zookeeper_probe::{
     connect_by, four_letter_word, median, read_latencies, scratch, write_latencies,
 };
 
-/// Servers that are looked at.
+/// Maximum number of servers that are inspected.
 const MAX_SERVERS: usize = 50;
 
-/// Znodes that are looked at.
+/// Maximum number of znodes that are inspected.
 const MAX_ZNODES: usize = 5_000;
 
-/// Documents are warned of from here on, in bytes.
+/// The znode size from which a warning is reported.
 const LARGE: i32 = 64 << 10;
 
-/// A parent with more children is slow to list: its answer nears the longest packet.
+/// A znode with more children is slow to list, and the response approaches the maximum packet size.
 const WIDE: usize = 10_000;
 
-/// The port of the admin server unless the configuration says otherwise, as ours cannot be known.
+/// The default port of the admin server, which is assumed unless the configuration gives another.
 const ADMIN_PORT: u16 = 8080;
 
 const WORDS: [&str; 3] = ["srvr", "mntr", "conf"];

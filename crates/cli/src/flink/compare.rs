@@ -1,6 +1,7 @@
-//! `streamkeeper compare`: a script here and in Flink, and the first rows that only one of them has.
+//! `streamkeeper compare`: runs a script in both Streamkeeper and Flink, and shows the first rows that
+//! differ.
 //!
-//! Invariants: nothing is written, neither here nor there. Nothing runs of a script that cannot be compared as a whole.
+//! Invariants: neither engine writes any output. Nothing runs unless the whole script can be compared.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -28,7 +29,7 @@ use crate::commands::sql::{read_script, start};
 use crate::configuration::load_configuration;
 use crate::output::{print, progress};
 
-/// Exit codes beside 0 and 2.
+/// The exit code when results differ.
 const DIFFERENT: u8 = 1;
 const FAILED: u8 = 3;
 
@@ -134,7 +135,7 @@ pub(crate) fn compare(args: &CompareArgs) -> Result<(), Failure> {
     Err(Failure { message, code: if failed > 0 { FAILED } else { DIFFERENT } })
 }
 
-/// Here and there.
+/// The Flink session and the local session that a comparison uses.
 struct Both<'a> {
     remote: &'a Remote,
     session: &'a mut Session,
@@ -180,8 +181,8 @@ impl Both<'_> {
         progress::follow(&job, true, || self.interrupted.load(Ordering::Relaxed));
         match job.wait() {
             Ok(JobStatus::Finished) => Ok(()),
-            Ok(status) => Err(Failure::job(format!("the query here ended as {status:?}"))),
-            Err(error) => Err(Failure::job(format!("the query here failed in {error}"))),
+            Ok(status) => Err(Failure::job(format!("the query ended as {status:?} in Streamkeeper"))),
+            Err(error) => Err(Failure::job(format!("Streamkeeper's query failed in {error}"))),
         }
     }
 
@@ -209,7 +210,7 @@ impl Both<'_> {
             if found.is_none() {
                 if page.columns.len() != columns.len() {
                     return Err(Failure::job(format!(
-                        "Flink gives {} columns, and here there are {}",
+                        "Flink returns {} columns, but Streamkeeper returns {}",
                         page.columns.len(),
                         columns.len()
                     )));

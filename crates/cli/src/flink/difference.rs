@@ -1,18 +1,18 @@
-//! Two results, and which rows only one of them has.
+//! Computes the difference between two query results.
 //!
-//! Invariant: a row here stands for one row there. FLOATs and DOUBLEs are equal to some digits, since sums of them depend on the order of the rows;
-//! the entries of a MAP have no order.
+//! Invariant: rows are matched one to one. FLOAT and DOUBLE values are compared with a tolerance, because
+//! their sums depend on row order. MAP entries are compared regardless of order.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
 
 use streamkeeper_connectors::schema::{Field, TypeKind};
 
-/// How far two numbers may be apart, as a part of the larger one.
+/// The relative tolerance for DOUBLE values, as a fraction of the larger one.
 const DOUBLE_TOLERANCE: f64 = 1e-9;
 const FLOAT_TOLERANCE: f64 = 1e-4;
 
-/// The texts of a row; `None`: NULL.
+/// A row's values as text. `None` is NULL.
 pub(super) type Row = Vec<Option<String>>;
 
 /// How the values of a column are compared.
@@ -44,7 +44,7 @@ impl Compared {
     }
 }
 
-/// What came of a comparison.
+/// The result of comparing two query results.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Difference {
     pub(super) equal: usize,

@@ -1,7 +1,8 @@
-//! A session of a Flink cluster's SQL Gateway, over its REST API.
+//! A client for a session of a Flink cluster's SQL Gateway, over its REST API.
 //!
-//! Invariants: the session ends with its value here, however the command ends. Each page of a result is taken once, in order. Instants come in UTC,
-//! whatever the zone of the statement: the gateway gives them in the local time of the session, which two instants can share.
+//! Invariants: the session is closed on drop, however the command ends. Each result page is fetched once, in
+//! order. Instants are fetched in UTC, whatever the statement's time zone, because the gateway returns them
+//! in the session's local time, which can be ambiguous.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,19 +16,19 @@ use super::http::Http;
 use super::response::{self, Cause, Page, Unreadable, page};
 use crate::Failure;
 
-/// How long is waited before a result is asked for again: at first, and at most.
+/// The initial and the maximum delay before a result is polled again.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
-/// Versions of the API that are understood, the best first.
+/// The supported API versions, in order of preference.
 const VERSIONS: [&str; 3] = ["V4", "V3", "V2"];
 
-/// The zone of a statement: it goes with each, and is not the session's.
+/// The time zone key. It is sent with each statement, and is not set on the session.
 pub(super) const ZONE: &str = "table.local-time-zone";
 
-/// What the gateway says when JSON has no form for a type.
+/// The gateway's error for a type that JSON cannot represent.
 const NO_JSON: &str = "Could not map response to JSON";
 
-/// Why there is no result.
+/// Why a statement produced no result.
 #[derive(Debug)]
 pub(super) enum Error {
     /// The user does not wait any longer.
@@ -57,7 +58,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// A session that is open.
+/// An open SQL Gateway session.
 pub(super) struct Gateway {
     http: Http,
     /// `/v4/sessions/HANDLE`; empty: there is none yet.
@@ -67,7 +68,7 @@ pub(super) struct Gateway {
     interrupted: Arc<AtomicBool>,
 }
 
-/// A statement that is executed.
+/// A statement that the gateway is executing.
 pub(super) struct Operation<'a> {
     gateway: &'a Gateway,
     path: String,
@@ -139,7 +140,7 @@ impl Gateway {
 
     fn is_none(&self) -> Error {
         Error::Gateway(format!(
-            "what answers at {} is not the REST API of Flink's SQL Gateway, version 2 or later",
+            "the server at {} is not Flink's SQL Gateway REST API, version 2 or later",
             self.http
         ))
     }
@@ -174,7 +175,9 @@ impl Drop for Gateway {
         if let Err(error) = self.ask(Method::DELETE, &self.session, None) {
             let reason = Failure::from(error).message;
             let reason = reason.trim_start_matches("error: ");
-            tracing::warn!("the session stays open until the gateway misses it: {reason}");
+            tracing::warn!(
+                "cannot close the session, which stays open until the gateway expires it: {reason}"
+            );
         }
     }
 }
@@ -209,7 +212,7 @@ impl Operation<'_> {
                     continue;
                 }
                 Err(Unreadable::Value(reason)) => {
-                    return Err(Error::Gateway(format!("rows of the SQL Gateway cannot be read: {reason}")));
+                    return Err(Error::Gateway(format!("cannot parse the SQL Gateway's rows: {reason}")));
                 }
                 Err(Unreadable::Answer) => return Err(self.gateway.is_none()),
             }

@@ -1,6 +1,8 @@
-//! Requests to a server of Flink's that the user has named, and to no other: redirects and proxies are not followed.
+//! An HTTP client for the Flink server that the user specified. It contacts no other server: redirects and
+//! proxies are not followed.
 //!
-//! A server that says that it is a JobManager of Streamkeeper and wants a login is asked as all commands ask those. No other gets that login.
+//! If the server identifies itself as a Streamkeeper JobManager and requires authentication, it gets the same
+//! credentials as from any other command. No other server gets them.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -15,14 +17,14 @@ use streamkeeper_net::client::{ClientSettings, trusting};
 
 use crate::rest_client::{HINT, Rest};
 
-/// How long a request may take, and of that the connection.
+/// Timeout of a whole request.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Answers are no larger, in bytes.
+/// Maximum size of a response.
 const MAX_ANSWER_BYTES: usize = 256 << 20;
 
-/// A server, and what stands before the paths of its API.
+/// An HTTP client for one server and the path prefix of its API.
 #[derive(Clone)]
 pub(super) struct Http {
     server: Server,
@@ -35,10 +37,10 @@ impl Http {
     /// The server at a URL; without `http://` before it, too.
     pub(super) fn new(url: &str, config: &Config) -> Result<Self, String> {
         let url = url.trim();
-        let wrong = |reason: &str| Err(format!("{url} is not the URL of a server: {reason}"));
+        let wrong = |reason: &str| Err(format!("{url} is not a valid server URL: {reason}"));
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         if !["http", "https"].contains(&scheme) {
-            return wrong("write it as http://HOST:PORT");
+            return wrong("expected http://HOST:PORT");
         }
         let rest = rest.trim_end_matches('/');
         let host = rest.split('/').next().unwrap_or_default();
@@ -46,13 +48,13 @@ impl Http {
             || host.contains('@')
             || rest.contains(|c: char| c.is_whitespace() || "?#".contains(c))
         {
-            return wrong("write it as http://HOST:PORT");
+            return wrong("expected http://HOST:PORT");
         }
         let settings = ClientSettings::new(CONNECT_TIMEOUT, trusting(None));
         let client = Client::new(ClientSettings { idleness: TIMEOUT, ..settings }, MAX_ANSWER_BYTES);
         match Server::new(&format!("{scheme}://{rest}"), None, client) {
             Some(server) => Ok(Self { server, config: config.clone(), with_login: Arc::default() }),
-            None => wrong("write it as http://HOST:PORT"),
+            None => wrong("expected http://HOST:PORT"),
         }
     }
 
@@ -82,7 +84,7 @@ impl Http {
                 body.map(Value::to_string).unwrap_or_default(),
             ),
         };
-        let answer = answer.map_err(|error| format!("{self} does not answer: {}", error.reason))?;
+        let answer = answer.map_err(|error| format!("{self} does not respond: {}", error.reason))?;
         if !wants_our_login(&answer) {
             return Ok((answer.status, answer.text()));
         }
@@ -92,7 +94,7 @@ impl Http {
             .set(rest.map_err(|failure| failure.message.trim_start_matches("error: ").to_owned())?)
         {
             Ok(()) => self.ask(method, path, body),
-            Err(_) => Err(format!("{self} needs a login, or another one: {HINT}")),
+            Err(_) => Err(format!("{self} requires valid credentials: {HINT}")),
         }
     }
 }

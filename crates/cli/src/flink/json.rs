@@ -1,10 +1,11 @@
-//! Parts of a JSON text as they are written: a DECIMAL there has more digits than any number of `serde_json` keeps.
+//! Splits JSON text into raw values without parsing numbers, because a DECIMAL can have more digits than
+//! `serde_json` preserves.
 //!
-//! Invariant: only a text that is JSON as a whole is taken apart, so that its parts are JSON as well.
+//! Invariant: only valid JSON is split, so every part is valid JSON too.
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-/// A value in its text.
+/// A JSON value as unparsed text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Json<'a>(&'a str);
 

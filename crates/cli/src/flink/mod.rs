@@ -1,12 +1,12 @@
-//! Scripts on a Flink cluster, through its SQL Gateway: `run --target`, and `compare`.
+//! Runs scripts on a Flink cluster through its SQL Gateway: `run --target` and `compare`.
 //!
-//! - `options`, `script`: what is in a script, as Flink is given it; pure
-//! - `json`, `response`: what the gateway answers, as batches and causes; pure
-//! - `http`, `gateway`: requests, and a session
-//! - `session`: a script's session there, beside one here that knows what the script means
+//! - `options`, `script`: translate a script for Flink (no I/O)
+//! - `json`, `response`: parse gateway responses into batches and errors (no I/O)
+//! - `http`, `gateway`: the HTTP client, and a gateway session
+//! - `session`: a script's Flink session, paired with a local session that analyzes the script
 //! - `submit`: `run --target`
-//! - `compare`: a script there and here. `queries` and `plan`: what of it is compared; `rows`: until they are final; `difference`: of two
-//!   results; `report`: what a person is told
+//! - `compare`: runs a script on both engines. `queries` and `plan` select what is compared, `rows`
+//!   materializes results, `difference` compares them, and `report` prints the outcome
 
 mod compare;
 mod difference;

@@ -1,11 +1,12 @@
-//! What Flink does not know of a script: options of tables and configuration keys that only exist here, and names of files that are
-//! relative to where the user is.
+//! Translates what Flink does not understand in a script: Streamkeeper-only table options and configuration
+//! keys, and relative file paths.
 //!
-//! Invariant: what is dropped changes no row that Flink computes of the same input; what would is refused.
+//! Invariant: an option is dropped only if that does not change the rows that Flink computes from the same
+//! input. Otherwise it is rejected.
 
 use std::path::Path;
 
-/// What becomes of an option or a key.
+/// How an option or configuration key is translated for Flink.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fate {
     /// It goes as it is.
@@ -20,7 +21,7 @@ pub(super) enum Fate {
     Refused(String),
 }
 
-/// Options of connectors that are additions to Flink, and that no row depends on but random ones, and those that cannot be read.
+/// Streamkeeper-only connector options that affect only random rows and unparsable rows.
 const ADDED_OPTIONS: [&str; 5] =
     ["source.max-rows-per-second", "seed", "open-loop", "source.dead-letter.path", "scan.dead-letter.topic"];
 
@@ -36,7 +37,7 @@ const ADDED_KEYS: [&str; 8] = [
     "security.ssl.internal.key",
 ];
 
-/// Keys whose values are directories, for which Flink wants URIs.
+/// Keys whose values are directories, which Flink requires as URIs.
 const DIRECTORIES: [&str; 5] = [
     "execution.checkpointing.dir",
     "execution.checkpointing.savepoint-dir",
@@ -49,18 +50,25 @@ const DIRECTORIES: [&str; 5] = [
 pub(super) fn option(connector: Option<&str>, key: &str, value: &str, directory: &Path) -> Fate {
     let is_files = connector.is_none_or(|connector| connector == "filesystem");
     match key {
-        "connector" if value == "zookeeper" => Fate::Refused("Flink has no connector for ZooKeeper".into()),
+        "connector" if value == "zookeeper" => Fate::Refused("Flink has no ZooKeeper connector".into()),
         "csv.ignore-first-line" if value.eq_ignore_ascii_case("true") => Fate::Refused(
-            "Flink would take the header of a CSV file for a row: give it files without one, and drop this option".into(),
+            "Flink would read the header of a CSV file as a row: use files without a header, and \
+             remove this option"
+                .into(),
         ),
         "csv.ignore-first-line" => Fate::Dropped,
-        "csv.columns-by-name" | "csv.decimal-separator" | "csv.decimal-separator.except" | "csv.date-order" | "csv.charset" | "csv.sheet" | "json.multi-line" => {
-            Fate::Refused(format!(
-                "Flink has no '{key}': let `streamkeeper sql` write the file as plain CSV or JSON first, with --output"
-            ))
-        }
+        "csv.columns-by-name"
+        | "csv.decimal-separator"
+        | "csv.decimal-separator.except"
+        | "csv.date-order"
+        | "csv.charset"
+        | "csv.sheet"
+        | "json.multi-line" => Fate::Refused(format!(
+            "Flink does not support '{key}': first convert the file to plain CSV or JSON with \
+                 `streamkeeper sql` and --output"
+        )),
         "json.timestamp-format.standard" if value == "ANY" => {
-            Fate::Refused("Flink reads times as SQL or ISO-8601 alone, without an offset".into())
+            Fate::Refused("Flink reads timestamps only in SQL or ISO-8601 format, without an offset".into())
         }
         "format" if ["apache", "nginx", "syslog"].contains(&value) => {
             Fate::Refused(format!("Flink has no format '{value}'"))

@@ -1,6 +1,6 @@
-//! What of a script is compared, as it is planned here.
+//! Plans a script locally, and selects the queries to compare.
 //!
-//! Invariant: what cannot be compared is refused with its place, before anything runs.
+//! Invariant: a statement that cannot be compared is rejected with its source location, before anything runs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::queries;
 use super::rows::Rows;
 use super::session::Script;
 
-/// Characters of a query that stand for it.
+/// Number of characters of a query that serve as its title.
 const MAX_TITLE: usize = 60;
 
 /// The tables of the INSERTs, by where their queries begin.
@@ -45,7 +45,7 @@ pub(super) fn targets(script: &Script) -> HashMap<usize, ObjectName> {
     targets
 }
 
-/// What is done with a statement.
+/// What `compare` does with a statement.
 pub(super) enum Part {
     /// It says something to a person.
     Skip,
@@ -54,7 +54,7 @@ pub(super) enum Part {
     Compare(Box<Planned>),
 }
 
-/// A query that is ready to run here.
+/// A query that is ready to run locally.
 pub(super) struct Planned {
     pub(super) title: String,
     pub(super) columns: Vec<Field>,
@@ -63,7 +63,7 @@ pub(super) struct Planned {
     pub(super) rows: Arc<Rows>,
 }
 
-/// The script as it is planned here.
+/// Plans the script in the local session.
 pub(super) struct Plan<'a> {
     pub(super) script: &'a Script,
     pub(super) session: &'a mut Session,
@@ -111,13 +111,15 @@ impl Plan<'_> {
         let Some(query) = job.query.clone() else { return Ok(Part::Skip) };
         if query.limit.is_some_and(|limit| limit > 0) {
             return Err(refused(
-                "a LIMIT without ORDER BY takes any rows, and others in Flink: add an ORDER BY".into(),
+                "a LIMIT without ORDER BY returns arbitrary rows, which may differ in Flink: add an \
+                 ORDER BY"
+                    .into(),
             ));
         }
         if !query.bounded {
             return Err(refused(
-                "the input of this query does not end, so there are no final rows to compare: bound its tables, for example by \
-                 'scan.bounded.mode', 'number-of-rows' or files"
+                "this query's input is unbounded, so there are no final rows to compare: use bounded \
+                 tables, for example with 'scan.bounded.mode', 'number-of-rows' or files"
                     .into(),
             ));
         }
@@ -126,14 +128,14 @@ impl Plan<'_> {
                 self.written.iter().find(|(_, begin)| definition.contains(begin.as_str()))
             {
                 return Err(refused(format!(
-                    "this reads {name}, to which an INSERT before it writes; compare writes nothing, so run that first and compare this in \
-                     a script of its own"
+                    "this query reads {name}, which an earlier INSERT writes; compare writes \
+                     nothing, so run the INSERT first, and compare this query in a separate script"
                 )));
             }
             if has_random_rows(definition) {
                 return Err(refused(
-                    "a table of this query has random rows ('connector' = 'datagen'), which are others in Flink; those of 'kind' = \
-                     'sequence' are the same"
+                    "this query reads a table with random rows ('connector' = 'datagen'), which \
+                     differ in Flink; fields with 'kind' = 'sequence' are the same in both"
                         .into(),
                 ));
             }

@@ -1,6 +1,7 @@
-//! What of a script has rows that can be compared without writing any: its SELECTs, and the queries of its INSERTs.
+//! Extracts the queries that can be compared without writing output: a script's SELECTs, and the queries of
+//! its INSERTs.
 //!
-//! Invariant: all that is left stands where it stood, so that places in it are places in the script.
+//! Invariant: the remaining text keeps its position, so source locations still refer to the original script.
 
 use std::ops::Range;
 

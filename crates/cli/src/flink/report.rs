@@ -1,4 +1,4 @@
-//! What a person is told of a comparison.
+//! Formats the result of a comparison for the terminal.
 
 use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_text::one_line;
@@ -7,7 +7,7 @@ use super::difference::{Difference, Row};
 use crate::output::numbers::count;
 use crate::output::results::grid;
 
-/// Rows that are shown of each side.
+/// Maximum number of differing rows that are shown per side.
 const SHOWN_ROWS: usize = 5;
 
 /// Says which columns have other types there. Where these make other texts, all rows differ.
@@ -18,7 +18,7 @@ pub(super) fn tell_of_types(here: &[Field], there: &[Field]) {
         // What JSON has no form for comes as text.
         if mine.to_string() != theirs.to_string() && !is_text(theirs) {
             crate::output::screen::tell(&format!(
-                "column `{}` is {mine} here, and {theirs} in Flink",
+                "column `{}` is {mine} in Streamkeeper, and {theirs} in Flink",
                 here.name
             ));
         }

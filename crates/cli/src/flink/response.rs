@@ -1,4 +1,4 @@
-//! What a SQL Gateway answers: a page of rows with their columns, or why there is none.
+//! Parses SQL Gateway responses: a page of rows with its columns, or an error.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use streamkeeper_connectors::table::ROW_KIND_COLUMN;
 
 use super::json::Json;
 
-/// Flink's row kinds, in the order of their numbers here.
+/// Flink's row kinds, indexed by their numbers here.
 const KINDS: [&str; 4] = ["INSERT", "UPDATE_BEFORE", "UPDATE_AFTER", "DELETE"];
 
-/// Rows of a statement's result.
+/// One page of a statement's result.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Page {
     /// What comes behind them; `None`: nothing.
@@ -28,7 +28,7 @@ pub(super) struct Page {
     pub(super) rows: RecordBatch,
 }
 
-/// What is wrong with an answer.
+/// Why a response could not be parsed.
 #[derive(Debug, PartialEq)]
 pub(super) enum Unreadable {
     /// It is none of a SQL Gateway.
@@ -49,7 +49,7 @@ pub(super) fn page(text: &str, types: bool) -> Result<Option<Page>, Unreadable> 
     let column = |column: &Value| {
         let name = column["name"].as_str().ok_or(Unreadable::Answer)?;
         let described = &column["logicalType"];
-        let unknown = || Unreadable::Value(format!("column `{name}` has the type {described}"));
+        let unknown = || Unreadable::Value(format!("column `{name}` has the unsupported type {described}"));
         let data_type = if types { data_type(described).ok_or_else(unknown)? } else { DataType::string() };
         Ok(Field::new(name, data_type))
     };
@@ -138,7 +138,8 @@ fn data_type(described: &Value) -> Option<DataType> {
     Some(DataType { kind, nullable: described["nullable"].as_bool().unwrap_or(true) })
 }
 
-/// Why a request was refused: what Flink names as the cause of all others, and the place in the statement if it names one.
+/// Why a request was rejected: the root cause in Flink's stack trace, and its location in the statement if
+/// given.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cause {
     pub(super) message: String,

@@ -1,4 +1,4 @@
-//! The rows of a query, from here or from Flink, until they are final.
+//! Materializes a query's changelog, from Streamkeeper or from Flink, into its final rows.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -15,10 +15,10 @@ use streamkeeper_sql::operators::materialized::Materialized;
 use super::difference::Row;
 use crate::Failure;
 
-/// Rows that are made texts at a time.
+/// Number of rows that are converted to text at a time.
 const CHUNK_ROWS: usize = 8192;
 
-/// Rows of a query, from here or there, until they are final.
+/// Collects a query's rows from either engine until they are final.
 #[derive(Default)]
 pub(super) struct Rows(Mutex<Option<Held>>);
 
@@ -56,9 +56,9 @@ impl Rows {
 impl RowConsumer for Rows {
     fn rows(&self, batch: RecordBatch) -> OperatorResult<()> {
         let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let held = held
-            .as_mut()
-            .ok_or_else(|| OperatorError::fatal("rows came before anybody was there to take them"))?;
+        let held = held.as_mut().ok_or_else(|| {
+            OperatorError::fatal("rows arrived before the result collector was initialized")
+        })?;
         let kinds = batch.columns().last().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
         let has_kinds = batch.schema().fields().last().is_some_and(|last| last.name() == ROW_KIND_COLUMN);
         held.is_changed |=

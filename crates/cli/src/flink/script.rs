@@ -1,6 +1,7 @@
-//! The statements of a script as Flink is given them: in the user's own text, in which only what Flink would not understand is changed.
+//! Translates a script's statements for Flink. The user's text is preserved, except for the parts that Flink
+//! would not understand.
 //!
-//! Invariant: nothing is sent of a script of which any statement cannot go.
+//! Invariant: nothing is sent if any statement cannot be translated.
 
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
@@ -15,10 +16,10 @@ use streamkeeper_sql::session::file_stem;
 
 use super::options::{self, Fate};
 
-/// Functions that read the live configuration.
+/// The functions that read the live configuration, which Flink lacks.
 const OUR_FUNCTIONS: [&str; 2] = ["CONFIG", "CONFIG_REVISION"];
 
-/// A statement for Flink.
+/// A statement, translated for Flink.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Translated {
     /// What has to be there before it: tables of files that it names.
@@ -31,7 +32,7 @@ pub(super) struct Translated {
     pub(super) dropped: Vec<String>,
 }
 
-/// The CREATE TABLE statement for the files of this name.
+/// Returns the CREATE TABLE statement for the files at a given path.
 pub(super) type Declare<'a> = dyn FnMut(&str) -> Result<String, SqlError> + 'a;
 
 /// A statement of `script` for Flink.
@@ -91,7 +92,7 @@ fn unquoted(piece: &Piece<'_>) -> Option<String> {
     (piece.kind == Kind::Quoted('\'')).then(|| inner.replace("''", "'"))
 }
 
-/// What is to be changed in the text of a statement.
+/// The edits to apply to a statement's text.
 struct Edits<'a> {
     script: &'a str,
     /// Where the statement begins in it.
@@ -156,7 +157,7 @@ impl Edits<'_> {
             if OUR_FUNCTIONS.iter().any(|function| pair[0].is(function)) && pair[1].text == "(" {
                 let name = pair[0].text;
                 return Err(self.refused(
-                    format!("Flink has no function {name}: it reads the live configuration of Streamkeeper"),
+                    format!("Flink has no function {name}, which reads Streamkeeper's live configuration"),
                     pair[0].start,
                     name.len(),
                 ));
@@ -249,7 +250,8 @@ impl Edits<'_> {
         for pair in pieces.windows(2) {
             let is_table = ["TABLE", "DESCRIBE", "DESC"].iter().any(|word| pair[0].is(word));
             if is_table && pair[1].kind == Kind::Quoted('\'') {
-                let reason = "Flink has no tables that are named by their files: declare it, with the statement that SHOW CREATE TABLE prints here";
+                let reason = "Flink cannot query files by path: declare the table, using the statement that SHOW \
+                 CREATE TABLE prints in Streamkeeper";
                 return Err(self.refused(reason, pair[1].start, pair[1].text.len()));
             }
         }
@@ -329,7 +331,7 @@ fn queries(statement: &Statement) -> Vec<&Query> {
     }
 }
 
-/// Quoted names in FROM, and whether there is an alias.
+/// The quoted file paths in FROM clauses, and whether each has an alias.
 #[derive(Default)]
 struct NamedFiles(Vec<(String, bool)>);
 

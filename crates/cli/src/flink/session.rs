@@ -1,6 +1,7 @@
-//! A script's session in Flink, and beside it one here, which knows the script's tables and settings.
+//! A script's Flink session, paired with a local session that tracks the script's tables and settings.
 //!
-//! Invariant: the session here executes nothing that runs or writes: it says what the script means, and where it cannot, Flink is asked.
+//! Invariant: the local session never runs a job or writes output. It only analyzes the script, and defers to
+//! Flink where it cannot.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ use super::script::{Translated, translate};
 use crate::Failure;
 use crate::output::screen::tell;
 
-/// What a key begins with that is for the processes of a cluster, and not for its jobs.
+/// Prefixes of the keys that configure a cluster's processes rather than its jobs.
 const OF_PROCESSES: [&str; 9] = [
     "blob.",
     "env.",
@@ -34,10 +35,10 @@ const OF_PROCESSES: [&str; 9] = [
     "client.",
 ];
 
-/// What Flink says of an ORDER BY that it can only do in batch mode.
+/// Flink's error for an ORDER BY that it supports only in batch mode.
 const UNSORTED: &str = "Sort on a non-time-attribute field is not supported";
 
-/// A script.
+/// A parsed script.
 pub(super) struct Script {
     pub(super) text: String,
     /// As the user wrote it.
@@ -55,7 +56,7 @@ impl Script {
             return Err(Failure::usage("the script has no statement: there is nothing to run"));
         }
         let directory = std::env::current_dir()
-            .map_err(|e| Failure::job(format!("the current directory cannot be had: {e}")))?;
+            .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
         Ok(Self { shown: text.clone(), text, name, statements, directory })
     }
 
@@ -93,7 +94,7 @@ impl Script {
         for (statement, translated) in self.statements.iter().zip(&translated) {
             for dropped in &translated.dropped {
                 let place = self.place(statement.line);
-                tracing::warn!("{place}: {dropped} is left out: Flink does not know it");
+                tracing::warn!("{place}: {dropped} is omitted: Flink does not support it");
             }
         }
         Ok(translated)
@@ -114,7 +115,7 @@ impl Script {
         for pair in given {
             let (key, value) = pair
                 .split_once('=')
-                .ok_or_else(|| Failure::usage(format!("--set {pair}: write it as --set key=value")))?;
+                .ok_or_else(|| Failure::usage(format!("--set {pair}: expected --set key=value")))?;
             properties.insert(key.trim().into(), value.trim().into());
         }
         // It goes with each statement.
@@ -124,7 +125,7 @@ impl Script {
             match options::key(&key, &value, &self.directory) {
                 Fate::Changed(value) => drop(kept.insert(key, value)),
                 Fate::Dropped => {
-                    tracing::warn!("the configuration key '{key}' is left out: Flink does not know it")
+                    tracing::warn!("the configuration key '{key}' is omitted: Flink does not support it")
                 }
                 _ => drop(kept.insert(key, value)),
             }
@@ -161,11 +162,11 @@ pub(super) fn interruption() -> Result<Arc<AtomicBool>, Failure> {
             std::process::exit(130);
         }
     })
-    .map_err(|error| Failure::job(format!("cannot wait for signals: {error}")))?;
+    .map_err(|error| Failure::job(format!("cannot install signal handlers: {error}")))?;
     Ok(interrupted)
 }
 
-/// The session there.
+/// The script's session in Flink.
 pub(super) struct Remote {
     pub(super) gateway: Gateway,
 }
@@ -200,7 +201,7 @@ impl Remote {
         if !matches!(&done, Err(Error::Refused(cause)) if cause.message.contains(UNSORTED)) {
             return done;
         }
-        tell("Flink sorts in batch mode only: this statement runs in that");
+        tell("Flink sorts only in batch mode, so this statement runs in batch mode");
         settings.insert(RUNTIME_MODE.into(), "BATCH".into());
         run(&settings)
     }

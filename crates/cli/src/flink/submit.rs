@@ -1,4 +1,4 @@
-//! `streamkeeper run --target`: a script on a Flink cluster.
+//! `streamkeeper run --target`: runs a script on a Flink cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::output::print;
 use crate::output::progress::Waiting;
 use crate::output::results::{Format, Results, Settings, grid, terminal};
 
-/// How often the state of a job is asked for that is waited for.
+/// How often an awaited job's state is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What is to be submitted, and how.
+/// A script to submit, and the options for it.
 pub(crate) struct Submission<'a> {
     /// The SQL Gateway's URL.
     pub(crate) target: &'a str,
@@ -40,7 +40,7 @@ pub(crate) struct Submission<'a> {
     pub(crate) format: Option<Format>,
 }
 
-/// A job that was begun there.
+/// A job that was started on Flink.
 struct Job {
     id: String,
     name: String,
@@ -162,7 +162,7 @@ impl Run<'_> {
         });
         if matches!(taken, Err(Error::Interrupted)) && begun {
             results.finish().map_err(Failure::job)?;
-            let message = "The query was ended; it may have had more rows".to_owned();
+            let message = "The query was stopped; it may have had more rows".to_owned();
             return Err(Failure { message, code: 1 }.into());
         }
         taken?;
@@ -243,10 +243,10 @@ fn wait(submission: &Submission<'_>, remote: &Remote, session: &Session, job: &J
                 return Err(Failure::job(format!("job {} ({}) failed: {why}", job.id, job.name)));
             }
             Some(state) => waiting.say(format!("{}  {state}", job.name)),
-            None => return Err(Failure::job(format!("Flink does not know job {} any more", job.id))),
+            None => return Err(Failure::job(format!("Flink no longer knows job {}", job.id))),
         }
         if let Err(error) = remote.gateway.pause(POLL_INTERVAL) {
-            crate::output::screen::tell(&format!("Job {} runs on", job.id));
+            crate::output::screen::tell(&format!("Job {} keeps running", job.id));
             return Err(error.into());
         }
     }
@@ -261,7 +261,8 @@ fn reason(submission: &Submission<'_>, remote: &Remote, job: &str) -> String {
         let port = remote.gateway.properties.get("rest.port").map_or("8081", String::as_str);
         is_same.then(|| format!("{host}:{port}"))
     };
-    let unknown = "its JobManager knows why; name it with -m HOST:PORT to be told here".to_owned();
+    let unknown =
+        "its JobManager has the cause; specify it with -m HOST:PORT to see the cause here".to_owned();
     let Some(address) = submission.jobmanager.map(str::to_owned).or_else(of_gateway) else { return unknown };
     let asked = Http::new(&address, &submission.config)
         .and_then(|http| http.ask(Method::GET, &format!("/jobs/{job}/exceptions"), None));

@@ -1,5 +1,5 @@
-//! What a person sees of a running job: its tasks, a live line, a summary. All of it on standard error, so that
-//! standard output holds the rows of `print` sinks alone.
+//! The progress display of a running job: its tasks, a live status line, and a summary. It goes to standard
+//! error, so that standard output contains only the rows of `print` sinks.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -12,10 +12,10 @@ use streamkeeper_text::one_line;
 use super::numbers::count;
 use crate::resource_usage::Usage;
 
-/// Time between two lines where there is no terminal.
+/// Time between two progress lines when the output is not a terminal.
 const QUIET_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A line that says what a command waits for, and for how long: on a terminal, and only while it does.
+/// A temporary terminal line that shows what a command is waiting for, and for how long.
 pub(crate) struct Waiting(Option<ProgressBar>);
 
 impl Waiting {
@@ -199,10 +199,10 @@ pub(crate) fn print_summary(name: &str, job: &JobHandle, elapsed: Duration, usag
     eprintln!("Job {}: {:?} in {seconds:.2} s", one_line(name), job.status());
     eprintln!("  rows       {} in, {} out", count(totals.rows_in), count(totals.rows_out));
     if totals.late > 0 {
-        eprintln!("  left out   {} late rows", count(totals.late));
+        eprintln!("  dropped    {} late rows", count(totals.late));
     }
     if totals.malformed > 0 {
-        eprintln!("  malformed  {} (fields are NULL, records are left out)", count(totals.malformed));
+        eprintln!("  malformed  {} (fields set to NULL, or records skipped)", count(totals.malformed));
     }
     eprintln!(
         "  speed      {} rows/s, {:.2} CPU s, peak memory {} MiB",

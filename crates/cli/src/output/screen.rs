@@ -1,6 +1,6 @@
-//! The user's terminal as a place for text: what it would obey is made visible, and a picture can take the place of the one before.
+//! Terminal output: escapes control characters, and redraws a live display in place.
 //!
-//! Invariant: what [`tell`] and the log write stays readable, whatever is drawn at the same time.
+//! Invariant: the output of [`tell`] and of the log stays readable, whatever is being drawn at the same time.
 
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,7 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub(crate) use streamkeeper_text::visible;
 use unicode_width::UnicodeWidthChar;
 
-/// How many lines the picture has that is on the terminal now. There is one terminal, so there is one picture.
+/// The height of the live display that is currently on the terminal. There is one terminal, so there is one
+/// display.
 static PICTURE: Mutex<usize> = Mutex::new(0);
 
 fn picture() -> MutexGuard<'static, usize> {
@@ -21,7 +22,7 @@ pub(crate) fn tell(text: &str) {
     let _ = writeln!(Told, "{}", visible(text));
 }
 
-/// Standard error. A picture that stands there is removed first.
+/// A writer to standard error that first erases the live display.
 pub(crate) struct Told;
 
 impl Write for Told {

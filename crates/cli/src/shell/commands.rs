@@ -2,7 +2,7 @@
 
 use streamkeeper_node::sql::scan::{Kind, Piece, pieces};
 
-/// What the shell does itself.
+/// A command that the shell executes itself.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Command {
     Help,
@@ -21,15 +21,15 @@ pub(super) enum Command {
 /// The commands, as `HELP` lists them.
 pub(super) const COMMANDS: &[(&str, &str)] = &[
     ("HELP;", "this list"),
-    ("SHOW TABLES;  DESCRIBE t;", "what there is; also \\dt and \\d t"),
+    ("SHOW TABLES;  DESCRIBE t;", "list and describe tables; also \\dt and \\d t"),
     ("SET;  SET 'key' = 'value';  RESET;", "the configuration"),
     ("SHOW JOBS;  STOP JOB 'id';", "the jobs of this shell, or of the cluster"),
     ("SOURCE 'file.sql';", "run the statements of a file; also \\i FILE"),
-    ("SELECT … \\G", "show one column a line"),
-    ("\\o FILE", "write results to a file; \\o alone: here again"),
-    ("\\chart", "draw results as charts; once more: as tables"),
+    ("SELECT … \\G", "show one column per line"),
+    ("\\o FILE", "write results to a file; \\o alone returns to the terminal"),
+    ("\\chart", "toggle between charts and tables"),
     ("CLEAR;", "clear the screen"),
-    ("QUIT;", "leave; also EXIT; and Ctrl-D"),
+    ("QUIT;", "exit; also EXIT; and Ctrl-D"),
 ];
 
 /// Reads a line as a command that needs no `;`: a word by itself, or one that begins with `\` as in psql, or `.` as in DuckDB.
@@ -43,7 +43,7 @@ pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
         };
     }
     let argument = unquoted(rest.trim().trim_end_matches(';').trim_end());
-    let file = || argument.clone().ok_or_else(|| format!("{name} needs the name of a file"));
+    let file = || argument.clone().ok_or_else(|| format!("{name} needs a file name"));
     Some(match name.trim_end_matches(';') {
         "\\q" | ".quit" | ".exit" => Ok(Command::Quit),
         "\\?" | "\\h" | ".help" => Ok(Command::Help),
@@ -54,7 +54,7 @@ pub(super) fn command_line(line: &str) -> Option<Result<Command, String>> {
             Some(table) => format!("DESCRIBE {table}"),
             None => "SHOW TABLES".to_owned(),
         })),
-        other => Err(format!("there is no command {other}; HELP; lists them")),
+        other => Err(format!("unknown command {other}; HELP; lists the commands")),
     })
 }
 
@@ -67,7 +67,7 @@ pub(super) fn command(statement: &str) -> Option<Result<Command, String>> {
             [file] if file.kind == Kind::Quoted('\'') => unquoted(file.text),
             _ => None,
         };
-        return Some(file.map(Command::Source).ok_or_else(|| "write it as SOURCE 'file.sql';".to_owned()));
+        return Some(file.map(Command::Source).ok_or_else(|| "expected SOURCE 'file.sql';".to_owned()));
     }
     let alone = [
         ("HELP", Command::Help),

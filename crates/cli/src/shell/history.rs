@@ -1,7 +1,8 @@
-//! Earlier statements, in a file of the user's: one a line, each added as soon as it was typed, so that shells side by side and one that
-//! is killed lose nothing.
+//! The SQL shell's history file, with one statement per line. Each is appended as soon as it is entered, so
+//! concurrent or killed shells lose nothing.
 //!
-//! Invariant: only the user can read the file, and it does not grow beyond [`MAX_ENTRIES`] and what one shell adds.
+//! Invariant: only the user can read the file, and it holds at most [`MAX_ENTRIES`] entries plus those that
+//! one shell adds.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
@@ -9,16 +10,16 @@ use std::path::{Path, PathBuf};
 
 use streamkeeper_files::private;
 
-/// How many statements are kept.
+/// Maximum number of statements in the history.
 pub(super) const MAX_ENTRIES: usize = 1000;
 
-/// Longer statements are not kept, bytes.
+/// Longer statements are not saved.
 const MAX_ENTRY_BYTES: usize = 16 << 10;
 
-/// Of a larger file, which we have not written, only the beginning is read.
+/// Only this much is read of a larger file, which this program cannot have written.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// The file.
+/// The history file.
 pub(super) struct History {
     path: PathBuf,
 }
@@ -37,7 +38,7 @@ impl History {
     pub(super) fn open(path: PathBuf) -> Result<(Self, Vec<String>), String> {
         Self::read(&path)
             .map(|entries| (Self { path: path.clone() }, entries))
-            .map_err(|error| format!("statements are not kept in {}: {error}", path.display()))
+            .map_err(|error| format!("cannot save the history in {}: {error}", path.display()))
     }
 
     fn read(path: &Path) -> std::io::Result<Vec<String>> {
@@ -128,6 +129,6 @@ mod tests {
     fn what_cannot_be_written_is_told() {
         let directory = tempfile::tempdir().expect("a directory");
         let told = History::open(directory.path().to_owned()).err().expect("a directory is no file");
-        assert!(told.contains("statements are not kept in"), "{told}");
+        assert!(told.contains("cannot save the history in"), "{told}");
     }
 }

@@ -1,17 +1,17 @@
-//! The jobs of a shell that run in its process, and what became of them.
+//! Tracks the jobs that run in the SQL shell's own process, and their outcomes.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use streamkeeper_dataflow::Error;
 use streamkeeper_dataflow::job::{JobHandle, JobStatus, new_lineage};
 
-/// Of the jobs that have ended, so many are listed.
+/// Maximum number of ended jobs that are listed.
 const MAX_ENDED: usize = 100;
 
-/// How long it is waited for the end of a job that is cancelled. One that takes longer ends beside the shell.
+/// How long the shell waits for a cancelled job to stop. A slower job stops in the background.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A job: where it stands, and how to end it.
+/// A local job, with its state and handle.
 struct Job {
     id: String,
     name: String,
@@ -24,7 +24,7 @@ enum State {
     Ended(JobStatus),
 }
 
-/// All jobs, the oldest first.
+/// All local jobs, oldest first.
 #[derive(Default)]
 pub(super) struct Jobs(Vec<Job>);
 

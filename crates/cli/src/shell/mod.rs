@@ -1,10 +1,11 @@
-//! `streamkeeper sql` at a terminal: a shell for SQL, in this process or on a cluster.
+//! The interactive shell of `streamkeeper sql`, which runs statements locally or on a cluster.
 //!
 //! - `commands`: the shell's own commands. Statement splitting and completion are in `streamkeeper_node::sql`
-//! - `terminal`, `history`: lines, and earlier ones
-//! - `jobs`: what runs in this process; `query`: rows while they come
+//! - `terminal`, `history`: line editing and history
+//! - `jobs`: local jobs; `query`: live display of results
 //!
-//! Invariant: whatever fails, fails alone. The shell ends when its user says so, or with the terminal.
+//! Invariant: a failing statement never ends the shell. It exits only on request, or when the terminal
+//! closes.
 
 mod commands;
 mod history;
@@ -44,13 +45,13 @@ use crate::output::{print, print_as_arrow, print_as_it_is, progress, screen};
 const PROMPT: &str = "SQL> ";
 const CONTINUATION: &str = "  -> ";
 
-/// A statement that is typed is no longer than this, in bytes: a script is.
+/// Maximum size of a typed statement. Longer ones belong in a script.
 const MAX_TYPED_BYTES: usize = 1 << 20;
 
-/// Files that SOURCE one another, at most.
+/// Maximum nesting depth of SOURCE commands.
 const MAX_SOURCES: usize = 16;
 
-/// What follows a statement.
+/// Whether the shell continues after a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     Statement,
@@ -58,7 +59,7 @@ enum Next {
     End,
 }
 
-/// A shell and all that its statements have changed.
+/// The shell, with its session state.
 struct Shell {
     session: Rc<RefCell<Session>>,
     /// The cluster that runs the jobs, if this process does not.
@@ -81,7 +82,7 @@ struct Shell {
     is_warned: bool,
 }
 
-/// A file that results go to.
+/// A file to which results are redirected.
 struct Output {
     path: PathBuf,
     file: File,
@@ -171,7 +172,7 @@ impl Shell {
     fn take(&mut self, typed: &mut String) -> Option<Next> {
         if typed.len() > MAX_TYPED_BYTES {
             tell(&format!(
-                "error: this is longer than {} MiB; put it into a file and SOURCE it",
+                "error: the input is longer than {} MiB; put it into a file and SOURCE it",
                 MAX_TYPED_BYTES >> 20
             ));
             return Some(Next::Statement);
@@ -239,7 +240,9 @@ impl Shell {
             Command::Clear => {}
             Command::Source(file) => {
                 if self.sources == MAX_SOURCES {
-                    return Err(Failure::usage(format!("more than {MAX_SOURCES} files SOURCE one another")));
+                    return Err(Failure::usage(format!(
+                        "SOURCE is nested more than {MAX_SOURCES} files deep"
+                    )));
                 }
                 let (text, name) = read_script(Some(Path::new(&file)), None)?;
                 self.sources += 1;
@@ -268,8 +271,11 @@ impl Shell {
         if running == 0 || std::mem::replace(&mut self.is_warned, true) || self.terminal.is_none() {
             return Next::End;
         }
-        let jobs = if running == 1 { "a job runs".to_owned() } else { format!("{running} jobs run") };
-        tell(&format!("{jobs} in this shell and would end with it: see SHOW JOBS; or leave once more"));
+        let jobs =
+            if running == 1 { "a job is running".to_owned() } else { format!("{running} jobs are running") };
+        tell(&format!(
+            "{jobs} in this shell and would end with it: see SHOW JOBS; or quit again to exit anyway"
+        ));
         Next::Statement
     }
 
@@ -377,7 +383,7 @@ impl Shell {
         let (name, job) = start(planned, config, from.as_deref(), false)?;
         if config.get("table.dml-sync") == Some("false") {
             let id = self.jobs.keep(name.clone(), job);
-            return self.show(&format!("Job {name} runs with id {id}\n"));
+            return self.show(&format!("Job {name} is running with id {id}\n"));
         }
         progress::follow(&job, self.terminal.is_none(), || self.interrupt.is_pressed());
         let rows: u64 = progress::Totals::of(&job.vertices()).rows_out;
@@ -409,13 +415,13 @@ impl Shell {
     fn stop_job(&mut self, id: &str, with_savepoint: bool) -> Result<(), Failure> {
         if with_savepoint {
             return Err(Failure::usage(
-                "STOP JOB ends a job at once; for a savepoint use `streamkeeper stop`",
+                "STOP JOB cancels a job immediately; to take a savepoint, use `streamkeeper stop`",
             ));
         }
         let beginning = job_ids::beginning(id).map_err(Failure::usage)?;
         let jobs = self.rows_of_jobs()?.into_iter().map(|[id, name, state, _]| (id, state, name));
         let missing =
-            || Failure::usage(format!("no job's id begins with {beginning}; SHOW JOBS; lists them"));
+            || Failure::usage(format!("no job id starts with {beginning}; SHOW JOBS; lists the jobs"));
         let id = job_ids::one(&beginning, jobs)?.ok_or_else(missing)?;
         match &self.cluster {
             Some(cluster) => {

@@ -1,6 +1,7 @@
-//! A query: its rows are shown while they come, or, if it takes some back, as a table that changes in place until it is final.
+//! Displays a query in the SQL shell: append-only rows as they arrive, and an updating result as a table that
+//! is redrawn in place until it is final.
 //!
-//! Invariant: what is on the screen behind a query is its result. What was drawn meanwhile is gone.
+//! Invariant: after a query, the screen shows only its result. Intermediate displays are erased.
 
 use std::io::{IsTerminal, Write};
 use std::sync::Arc;
@@ -21,13 +22,13 @@ use crate::commands::sql::start;
 use crate::output::results::{Format, Results, Settings, terminal};
 use crate::output::{progress, screen};
 
-/// A result that is there sooner is not drawn before it is final.
+/// A result that is final within this time gets no intermediate display.
 const FIRST_LOOK: Duration = Duration::from_millis(300);
 
-/// The least time between two pictures, and how many times longer than drawing the last one.
+/// The minimum time between two redraws, both absolute and as a multiple of the last redraw's duration.
 const PAUSE: (Duration, u32) = (Duration::from_millis(200), 10);
 
-/// Lines of the terminal that are left for what is not a row.
+/// Number of terminal lines that are reserved for everything but rows.
 const OTHER_LINES: usize = 6;
 
 impl Shell {
@@ -93,7 +94,7 @@ impl Shell {
         let status = ended?;
         results.finish().map_err(Failure::job)?;
         if status != JobStatus::Finished && !results.is_satisfied() {
-            let message = "The query was ended; it may have had more rows".to_owned();
+            let message = "The query was stopped; it may have had more rows".to_owned();
             return Err(Failure { message, code: 1 });
         }
         Ok(())
@@ -128,7 +129,8 @@ impl Shell {
         };
         if std::mem::replace(is_used, true) && format.is_whole_file() {
             return Err(Failure::usage(format!(
-                "{} has a result already, and place for no other: \\o names another file",
+                "{} already contains a result, and its format cannot hold another: choose another \
+                 file with \\o",
                 path.display()
             )));
         }
@@ -139,7 +141,7 @@ impl Shell {
     }
 }
 
-/// The table of a query that runs.
+/// The live table of a running query.
 struct Live<'a> {
     results: &'a Results,
     query: &'a QueryRows,

@@ -1,4 +1,4 @@
-//! The user's terminal: lines with editing, history and completion, Ctrl-C while something runs, and what may be written there.
+//! The SQL shell's terminal: line editing, history, completion, Ctrl-C during execution, and output.
 
 use std::cell::RefCell;
 use std::io::IsTerminal;
@@ -19,10 +19,10 @@ use streamkeeper_sql::session::Session;
 
 use super::history::{History, MAX_ENTRIES};
 
-/// Of a directory, so many files are offered.
+/// Maximum number of files of a directory that are offered as completions.
 const MAX_FILES: usize = 200;
 
-/// What came of a prompt.
+/// The result of one prompt.
 pub(super) enum Line {
     Text(String),
     /// Ctrl-C.
@@ -31,7 +31,7 @@ pub(super) enum Line {
     End,
 }
 
-/// A terminal with somebody at it.
+/// An interactive terminal.
 pub(super) struct Terminal {
     editor: Editor<Completion, DefaultHistory>,
     history: Option<History>,
@@ -43,7 +43,7 @@ impl Terminal {
         session: Rc<RefCell<Session>>,
         history: Option<PathBuf>,
     ) -> Result<(Self, Option<String>), String> {
-        let unusable = |error: ReadlineError| format!("the terminal cannot be used: {error}");
+        let unusable = |error: ReadlineError| format!("cannot use the terminal: {error}");
         let config = Config::builder()
             .completion_type(CompletionType::List)
             .max_history_size(MAX_ENTRIES)
@@ -88,7 +88,7 @@ impl Terminal {
         }
         let error = self.history.as_ref()?.add(statement).err()?;
         self.history = None;
-        Some(format!("from here on statements are not kept: {error}"))
+        Some(format!("further statements will not be saved in the history: {error}"))
     }
 }
 
@@ -154,7 +154,7 @@ impl Hinter for Completion {
 impl Highlighter for Completion {}
 impl Validator for Completion {}
 
-/// Whether Ctrl-C was pressed while no line was read: then what runs is to end, and the shell is not.
+/// Whether Ctrl-C was pressed outside the prompt, which cancels the running statement but not the shell.
 #[derive(Clone)]
 pub(super) struct Interrupt(Arc<AtomicBool>);
 
@@ -163,7 +163,7 @@ impl Interrupt {
         let pressed = Arc::new(AtomicBool::new(false));
         let handler = pressed.clone();
         streamkeeper_node::signals::on_end(move || handler.store(true, Ordering::Relaxed))
-            .map_err(|error| format!("Ctrl-C cannot be watched: {error}"))?;
+            .map_err(|error| format!("cannot install a Ctrl-C handler: {error}"))?;
         Ok(Self(pressed))
     }
 

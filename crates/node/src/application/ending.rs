@@ -1,6 +1,7 @@
-//! How a program's process of a cluster comes to its end: when the job has ended, as in Flink's application mode, or when it is told to.
+//! Shuts down an application-mode process when its job has ended (as in Flink), or on a signal.
 //!
-//! Invariant: a JobManager answers for a while after the job has ended, since whoever waits for that asks it.
+//! Invariant: a JobManager keeps serving requests for a while after the job has ended, so that waiting
+//! clients can fetch the result.
 
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -17,13 +18,13 @@ use streamkeeper_zookeeper::{ZooKeeper, block_on};
 
 use crate::roles::ClusterProcess;
 
-/// How often it is looked whether the job has ended. It is looked at what this process knows: nobody is asked.
+/// How often the process checks whether the job has ended. The check uses local state only.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Between two tries to reach ZooKeeper.
+/// Delay between attempts to reach ZooKeeper.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long clients may take to hear how the job has ended.
+/// How long clients have to fetch the job's result.
 const LAST_QUESTIONS: Duration = Duration::from_secs(3);
 
 /// Waits until the job has ended, or the process is `told` to stop, or is of no use since there is a `refusal`. Gives the result, if there is one. Where the
@@ -43,16 +44,12 @@ pub(super) fn wait(
         if jobs.is_none() {
             let followed = cluster(process, config).and_then(|cluster| Ok(block_on(cluster.watch_jobs())?));
             jobs = followed
-                .inspect_err(|error| tracing::debug!("it is not known how the job stands: {error}"))
+                .inspect_err(|error| tracing::debug!("cannot determine the job's status: {error}"))
                 .ok();
         }
         let ended = jobs.as_ref().and_then(|jobs| result(&jobs.peek()));
         if let Some(ended) = ended.as_ref().filter(|_| ends_with_job) {
-            tracing::info!(
-                "job {id} ({}) has ended ({}): so does this process",
-                ended.name,
-                name(ended.state)
-            );
+            tracing::info!("job {id} ({}) has ended ({}); shutting down", ended.name, name(ended.state));
             if process.handle().is_some() {
                 // Told to stop, it does so at once.
                 let _ = told.recv_timeout(LAST_QUESTIONS);
@@ -86,7 +83,7 @@ pub(super) fn status(result: Option<JobResult>) -> Result<JobStatus, Error> {
     let Some(result) = result else { return Ok(JobStatus::Suspended) };
     match result.state {
         JobState::Failed => {
-            let reason = result.error.unwrap_or_else(|| "it has failed".into());
+            let reason = result.error.unwrap_or_else(|| "the job failed".into());
             let source = streamkeeper_dataflow::Error::InvalidJob(reason);
             Err(Error::Job { name: result.name, source })
         }

@@ -1,6 +1,8 @@
-//! A program as a process of a cluster: it submits its job, and plans it from the graph that it has described.
+//! Runs a compiled program as a cluster process: submits its job, and plans it from the graph that the
+//! program built.
 //!
-//! Invariant: a process runs no task of a graph that differs from the JobManager's: arguments and fingerprint are compared.
+//! Invariant: a process never runs a task of a graph that differs from the JobManager's. The arguments and
+//! the graph's fingerprint are compared.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -24,7 +26,7 @@ use super::{USAGE, ending, known_keys};
 use crate::live_config::LiveConfig;
 use crate::roles::{ClusterProcess, on_signal, say};
 
-/// Pause before a job is submitted again because ZooKeeper was away.
+/// Delay before the job is submitted again after ZooKeeper was unavailable.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The environment of a program whose first argument says which process it is to be, and the arguments that are the program's own.
@@ -39,7 +41,7 @@ pub(super) fn environment(
     Ok((env, rest))
 }
 
-/// What the process is to be.
+/// The cluster role that the process takes.
 #[derive(Debug, PartialEq, Eq)]
 enum Role {
     JobManager,
@@ -56,8 +58,9 @@ impl Role {
             Some("standalone") => {
                 let data = option(arguments, "--data-dir")?.unwrap_or_else(|| "streamkeeper-data".into());
                 let port = option(arguments, "--zookeeper-port")?.unwrap_or_else(|| "2181".into());
-                let zookeeper_port = u16::from_str(&port)
-                    .map_err(|_| Error::Configuration(format!("--zookeeper-port {port}: no port")))?;
+                let zookeeper_port = u16::from_str(&port).map_err(|_| {
+                    Error::Configuration(format!("--zookeeper-port {port}: not a valid port"))
+                })?;
                 Self::Standalone { data: data.into(), zookeeper_port }
             }
             _ => return Ok(None),
@@ -77,7 +80,7 @@ fn option(arguments: &mut Vec<String>, name: &str) -> Result<Option<String>, Err
     Ok(Some(arguments.remove(at)))
 }
 
-/// Makes a process of a cluster of a program that has come to `execute`.
+/// Turns a program into a cluster process when it calls `execute`.
 struct Application {
     role: Role,
     arguments: Vec<String>,
@@ -156,12 +159,13 @@ fn submit(
 ) -> Result<bool, Error> {
     loop {
         match handle.submit(id, spec.clone()) {
-            Ok(_) => tracing::info!("job {id} ({}) is submitted", spec.name),
+            Ok(_) => tracing::info!("submitted job {id} ({})", spec.name),
             Err(ClusterError::Coordination(error @ CoordinationError::JobEnded { .. })) => {
-                tracing::info!("{error}; it is not run again");
+                tracing::info!("{error}; it will not be run again");
             }
             Err(ClusterError::Coordination(CoordinationError::JobExists { .. })) => tracing::warn!(
-                "job {id} ({}) is there with another configuration, with which it goes on; cancel it first to change that",
+                "job {id} ({}) already exists with a different configuration, which it keeps; cancel \
+                 the job first to change it",
                 spec.name
             ),
             Err(error @ ClusterError::InvalidJob { .. }) => return Err(Error::InvalidJob(error.to_string())),
@@ -177,7 +181,7 @@ fn submit(
     }
 }
 
-/// The job that this process has described.
+/// The job that this process's program built.
 struct Described {
     graph: JobGraph,
     arguments: Vec<String>,
@@ -204,13 +208,15 @@ impl Planner for ProgramPlanner {
     fn plan(&self, spec: &JobSpec) -> Result<Planned, PlanError> {
         if spec.kind != JobKind::Program {
             return Err(
-                "it is SQL, and the cluster's processes are a compiled program: run it with `streamkeeper`'s"
+                "the job is SQL, but this cluster runs a compiled program: submit it to a cluster of \
+                 `streamkeeper` processes"
                     .into(),
             );
         }
         if spec.statements != self.described.arguments {
             let reason = format!(
-                "the job has the arguments {:?}, and this process was started with {:?}: start all processes with the same",
+                "the job has the arguments {:?}, but this process was started with {:?}: start all \
+                 processes with the same arguments",
                 spec.statements, self.described.arguments
             );
             if !self.leads {
@@ -250,10 +256,7 @@ impl Planner for ProgramPlanner {
         {
             Ok(following) => Some(Box::new(following)),
             Err(error) => {
-                tracing::error!(
-                    job = spec.name,
-                    "the job's configuration documents are not followed: {error}"
-                );
+                tracing::error!(job = spec.name, "cannot watch the job's configuration documents: {error}");
                 None
             }
         }

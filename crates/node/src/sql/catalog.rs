@@ -1,4 +1,5 @@
-//! Tables and views between a cluster's catalog and a session: what the session begins with, and what its statements have changed.
+//! Synchronizes a SQL session with the cluster's catalog: loads its tables and views, and computes the
+//! changes that the session's statements made.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use streamkeeper_sql::session::{Definition, Materializing, Session};
 
 use super::job_spec;
 
-/// The key of an object's details that says where the unqualified names of its query are looked up, if not in its own database.
+/// The key, in a view's details, of the database in which its unqualified names are resolved, if that is not
+/// the view's own database.
 const VIEW_DATABASE: &str = "database";
 
 /// What a session makes of an object.
@@ -42,7 +44,7 @@ fn object(database: &str, definition: &Definition) -> CatalogObject {
     }
 }
 
-/// What a session began with.
+/// The catalog as it was when the session loaded it.
 pub struct Loaded {
     database_versions: BTreeMap<String, i32>,
     object_versions: BTreeMap<ObjectName, i32>,

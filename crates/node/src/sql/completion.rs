@@ -1,4 +1,5 @@
-//! What the word at the cursor may become: keywords, functions, tables, their columns, keys of SET. Files are left to the caller.
+//! Tab completion for the SQL shell: keywords, functions, tables, columns, and SET keys. File names are left
+//! to the caller.
 
 use streamkeeper_connectors::connector;
 use streamkeeper_connectors::declared::Kind as OptionKind;
@@ -9,12 +10,12 @@ use streamkeeper_sql::session::{Session, function_names};
 use super::scan::{Kind, Piece, pieces};
 use super::statements::split;
 
-/// Words with which statements begin.
+/// Keywords that start a statement.
 const BEGINNINGS: &str = "\
     ALTER BEGIN CLEAR CREATE DESCRIBE DROP EXECUTE EXIT EXPLAIN HELP INSERT QUIT RESET SELECT SET SHOW \
     SOURCE STOP USE VALUES WITH";
 
-/// Words within statements.
+/// Keywords within statements.
 const KEYWORDS: &str = "\
     ALL AND ARRAY AS ASC BETWEEN BIGINT BOOLEAN BY BYTES CASE CAST CATALOGS COLUMNS COMMENT CONSTRAINT \
     CREATE CROSS CUMULATE CURRENT DATABASE DATABASES DATE DAY DECIMAL DESC DESCRIPTOR DISTINCT DOUBLE \
@@ -25,13 +26,13 @@ const KEYWORDS: &str = "\
     TABLE TABLES TEMPORARY THEN TIME TIMESTAMP TIMESTAMP_LTZ TO TRUE TUMBLE UNION UNNEST VALUES VIEW VIEWS \
     WATERMARK WHEN WHERE WITH YEAR";
 
-/// Words behind which a table stands.
+/// Keywords that are followed by a table name.
 const BEFORE_TABLES: &[&str] = &["FROM", "JOIN", "INTO", "TABLE", "VIEW", "DESCRIBE", "DESC", "UPDATE"];
 
-/// No table has this name: it stands for all of them.
+/// A name that no table has, which stands for all tables.
 const ANY: &str = "";
 
-/// What may stand where the cursor is.
+/// The possible completions at the cursor.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found {
     /// One of these, from this place on.

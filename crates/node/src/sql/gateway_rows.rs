@@ -1,4 +1,4 @@
-//! The rows of a query as Flink's SQL Gateway writes them, and their types as it describes them: pure.
+//! Serializes a query's rows and column types in the JSON format of Flink's SQL Gateway. Performs no I/O.
 
 use arrow::array::{Array, ArrayData, ArrayRef, AsArray, RecordBatch, make_array};
 use arrow::buffer::Buffer;
@@ -12,7 +12,7 @@ use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::zone::Zone;
 
-/// How a row of each kind begins, in the order of their numbers.
+/// The JSON prefix of a row, indexed by row kind.
 const BEGINNINGS: [&str; 4] = [
     r#"{"kind":"INSERT","fields":"#,
     r#"{"kind":"UPDATE_BEFORE","fields":"#,
@@ -20,7 +20,7 @@ const BEGINNINGS: [&str; 4] = [
     r#"{"kind":"DELETE","fields":"#,
 ];
 
-/// Writes those of one query.
+/// Serializes the rows of one query.
 pub(super) struct GatewayRows {
     columns: Vec<Field>,
     described: Value,
@@ -42,8 +42,10 @@ impl GatewayRows {
         format: RowFormat,
         out: &mut Vec<u8>,
     ) -> Result<(), Box<dyn std::error::Error>> {
-        let (arrays, kinds) =
-            batch.columns().split_at_checked(self.columns.len()).ok_or("a batch lacks columns")?;
+        let (arrays, kinds) = batch
+            .columns()
+            .split_at_checked(self.columns.len())
+            .ok_or("a result batch has too few columns")?;
         let kinds = kinds.first().and_then(|kinds| kinds.as_primitive_opt::<Int8Type>());
         let local = arrays.iter().map(|array| in_zone(array.to_data(), self.of_session).map(make_array));
         let local: Vec<ArrayRef> =
@@ -51,7 +53,7 @@ impl GatewayRows {
         let (values, mut texts) = (JsonValues::new(&local)?, Vec::new());
         for row in 0..batch.num_rows() {
             let beginning = BEGINNINGS.get(kinds.map_or(0, |kinds| kinds.value(row)) as usize);
-            out.extend_from_slice(beginning.ok_or("a row is of no kind")?.as_bytes());
+            out.extend_from_slice(beginning.ok_or("a result row has an invalid row kind")?.as_bytes());
             if format == RowFormat::Json {
                 values.write(row, out)?;
             } else {

@@ -15,13 +15,13 @@ use streamkeeper_dataflow::queryable::TableName;
 use streamkeeper_files::settings::is_setting;
 use streamkeeper_sql::session::{self, PlannedJob, TableJob};
 
-/// The key of a spec's details that says what relative paths are relative to.
+/// The key, in a spec's details, of the base directory for relative paths.
 pub(super) const DIRECTORY: &str = "directory";
 
-/// After so long without its client the cluster cancels a query.
+/// The key of the timeout after which the cluster cancels a query whose client is gone.
 const CLIENT_TIMEOUT: &str = "client.heartbeat.timeout";
 
-/// The longest name that a query's job gets from its text, in characters.
+/// Maximum length of a job name that is derived from the query's text.
 const MAX_NAME: usize = 80;
 
 /// What of a session's configuration is its jobs'.

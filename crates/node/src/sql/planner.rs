@@ -1,6 +1,6 @@
-//! From a job's spec to its graph: the statements of the spec in a session of their own.
+//! Plans a SQL job: executes the statements of its spec in a fresh session to build the job graph.
 //!
-//! Invariant: the graph depends on the spec alone, so that every process of the cluster has the same.
+//! Invariant: the graph depends only on the spec, so every process of the cluster builds the same one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ pub struct SqlPlanner {
     valid: Mutex<BTreeMap<ObjectName, Valid>>,
 }
 
-/// A table or view that is valid.
+/// A table or view that passed validation, with the definitions that it depends on.
 struct Valid {
     definition: Definition,
     /// As long as these are what they were.
@@ -85,7 +85,7 @@ impl SqlPlanner {
     fn session_here(spec: &JobSpec) -> Result<(Session, PlannedJob), String> {
         if spec.kind != JobKind::Sql {
             return Err(
-                "it is a compiled program: start the program itself as the cluster's processes".into()
+                "the job is a compiled program: start the program itself as the cluster's processes".into()
             );
         }
         let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
@@ -112,12 +112,12 @@ impl SqlPlanner {
             for statement in parse_script(text).map_err(|error| error.render(text, None))? {
                 match session.execute(&statement.node).map_err(|error| error.render(text, None))? {
                     StatementResult::Job(planned) if job.is_none() => job = Some(*planned),
-                    StatementResult::Job(_) => return Err("its statements are more than one job".into()),
+                    StatementResult::Job(_) => return Err("its statements define more than one job".into()),
                     StatementResult::Ok(_) | StatementResult::Table { .. } | StatementResult::Text(_) => {}
                 }
             }
         }
-        let mut job = job.ok_or("its statements are no job: there is no INSERT")?;
+        let mut job = job.ok_or("its statements define no job: there is no INSERT")?;
         job.graph.is_suspended = table.is_some_and(|table| table.is_suspended);
         Ok((session, job))
     }
@@ -204,7 +204,7 @@ impl Planner for SqlPlanner {
         {
             Ok(following) => Some(Box::new(following)),
             Err(error) => {
-                tracing::error!(job = name, "the job's configuration documents are not followed: {error}");
+                tracing::error!(job = name, "cannot watch the job's configuration documents: {error}");
                 None
             }
         }

@@ -1,6 +1,8 @@
-//! A JobManager behind PostgreSQL's protocol: its users, its catalog and its jobs. Any JobManager does all of it, whether it leads or not.
+//! Connects the PostgreSQL protocol server to a JobManager's users, catalog and jobs. Any JobManager can
+//! serve it, leader or not.
 //!
-//! Invariant: who may only see reads materialized tables and the catalog, and nothing with the cluster's rights: no files, no topics, no passwords.
+//! Invariant: a user with the `see` role can read only materialized tables and the catalog, and nothing that
+//! needs the cluster's privileges: no files, topics or passwords.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,7 +36,7 @@ use crate::live_config::LiveConfig;
 use crate::roles;
 use crate::timestamp::time;
 
-/// Between two looks at a job that is waited for.
+/// How often an awaited job is polled.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Opens the port, if the configuration names one.
@@ -45,19 +47,20 @@ pub fn serve(
 ) -> Result<Option<Server>, roles::Error> {
     let cluster = ClusterConfig::new(config.clone());
     let Some((host, port)) = cluster.postgres_bind() else { return Ok(None) };
-    let failed = |reason| {
-        roles::Error::Failed(format!("sql.postgres.port: {host}:{port} cannot be listened at: {reason}"))
-    };
+    let failed =
+        |reason| roles::Error::Failed(format!("sql.postgres.port: cannot listen on {host}:{port}: {reason}"));
     let listener = TcpListener::bind((host.trim_matches(['[', ']']), port)).map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     match (address.ip().is_loopback(), &security.access, &security.tls) {
         (false, None, _) => {
             return Err(roles::Error::Configuration(format!(
-                "sql.postgres.bind-address is {host}, and nobody has to log in: set security.rest.users, or leave it at 127.0.0.1"
+                "sql.postgres.bind-address is {host}, but authentication is not configured: set \
+                 security.rest.users, or keep the address at 127.0.0.1"
             )));
         }
         (false, _, None) => tracing::warn!(
-            "PostgreSQL's protocol is spoken on {address} without TLS: whoever is on the way can read rows and change statements"
+            "the PostgreSQL protocol is served on {address} without TLS: anyone on the network path \
+             can read rows and alter statements"
         ),
         _ => {}
     }
@@ -208,7 +211,7 @@ impl Client {
         let note = Note::new(Kind::Request)
             .actor(format!("{} at {}", self.user, self.from.ip()))
             .subject(what)
-            .reason("by PostgreSQL's protocol");
+            .reason("through the PostgreSQL protocol");
         self.shared.handle.journal().record(note.job(job.map(|job| job.to_string()).unwrap_or_default()));
         Ok(())
     }
@@ -230,7 +233,7 @@ impl Client {
                 return Ok((view.state, view.error.unwrap_or_default()));
             }
             check().map_err(|error| Error {
-                message: format!("{}; job {job} goes on", error.message),
+                message: format!("{}; job {job} keeps running", error.message),
                 ..error
             })?;
             std::thread::sleep(LOOK);
@@ -275,7 +278,7 @@ impl Client {
                     None => done.notes.push(format!("job {job} has been submitted")),
                     Some((JobState::Finished, _)) => {}
                     Some((state, reason)) => {
-                        return Err(failed(format!("job {job} has ended as {state}: {reason}")));
+                        return Err(failed(format!("job {job} ended as {state}: {reason}")));
                     }
                 }
             }
@@ -289,7 +292,8 @@ impl Client {
             }
             Outcome::Query { .. } => {
                 return refused(
-                    "changes are not sent by this protocol: follow a table with `streamkeeper sql -m`",
+                    "changelogs cannot be streamed over the PostgreSQL protocol: follow a table with \
+                     `streamkeeper sql -m`",
                 );
             }
         }
@@ -346,7 +350,10 @@ impl Engine for Client {
             self.shared.audit(&self.user, Some(role), self.from, "statement", 403);
             return Err(Error {
                 code: "42501",
-                message: format!("permission denied: {} may see, and this needs the role operate", self.user),
+                message: format!(
+                    "permission denied: {} has the role see, but this requires the role operate",
+                    self.user
+                ),
             });
         };
         let notes = self.session.take_notes();

@@ -1,8 +1,10 @@
-//! A text as a shell must understand it while it is typed: words, quoted texts and comments, of which the last may be open.
+//! A tokenizer for incomplete shell input: words, quoted text and comments. The last token may be
+//! unterminated.
 //!
-//! Invariant: the lexical rules are those of the SQL parser, so that a `;` ends a statement here exactly where it does there.
+//! Invariant: the lexical rules are those of the SQL parser, so a `;` ends a statement here exactly where it
+//! does there.
 
-/// What a piece of a text is.
+/// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Letters, digits, `_` and `$`.
@@ -19,7 +21,7 @@ pub enum Kind {
     Other,
 }
 
-/// A piece of a text.
+/// A token of the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece<'a> {
     /// The token's kind.

@@ -1,6 +1,7 @@
-//! Scripts that a JobManager plans for clients that cannot, such as the web page: as `run` and `sql -m` do it for theirs.
+//! Server-side script planning for clients without a planner, such as the web UI. It matches what `run` and
+//! `sql -m` do locally.
 //!
-//! Invariant: a script changes nothing of the process that plans it. What would, is refused.
+//! Invariant: a script cannot change the process that plans it. Statements that would are rejected.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,7 +32,7 @@ use super::planner::SqlPlanner;
 use super::session::{ClientSession, NO_ANALYSIS, forbidden, is_of_process};
 use super::{Doctor, catalog, job_spec};
 
-/// Queries whose columns are remembered.
+/// Number of queries whose columns are cached.
 const MAX_QUERIES: usize = 16;
 
 /// Plans scripts in this process.
@@ -43,7 +44,7 @@ pub(super) struct Scripts {
     queries: Mutex<VecDeque<(String, Arc<Shown>)>>,
 }
 
-/// How the rows of a query are shown.
+/// The columns and time zone with which a query's rows are formatted.
 #[derive(Debug)]
 struct Shown {
     columns: Vec<Field>,
@@ -67,7 +68,7 @@ impl Console for Scripts {
         for statement in &statements {
             let resets = matches!(statement.node, Statement::Reset(_));
             let resets = resets
-                .then_some("There is nothing to RESET: each script begins with the cluster's configuration");
+                .then_some("There is nothing to RESET: each script starts with the cluster's configuration");
             if let Some(message) = resets.or(forbidden(&statement.node)) {
                 let place = [statement.line, statement.column, statement.line, statement.column + 1];
                 return Err(ScriptError { message: message.into(), place: Some(place) });
@@ -153,7 +154,7 @@ impl Console for Scripts {
 /// by itself.
 pub(super) fn beginning(process: &Config) -> Result<(Config, std::path::PathBuf), String> {
     let directory =
-        std::env::current_dir().map_err(|e| format!("the current directory cannot be had: {e}"))?;
+        std::env::current_dir().map_err(|e| format!("cannot determine the current directory: {e}"))?;
     let mut config = streamkeeper_sql::config::new().and_keys(streamkeeper_cluster::config::KEYS);
     for (key, value) in process.entries().iter().filter(|(key, _)| !is_of_process(key) && !is_secret(key)) {
         config.set(key, value)?;
@@ -196,7 +197,7 @@ impl Scripts {
             return Ok(shown.clone());
         }
         let (session, planned) = SqlPlanner::session(&spec()?)?;
-        let query = planned.query.ok_or("its rows are not kept")?;
+        let query = planned.query.ok_or("the job does not retain rows for a client")?;
         let shown = Arc::new(Shown { columns: query.columns, zone: time_zone(session.config()) });
         let mut queries = known();
         queries.push_back((job.to_owned(), shown.clone()));

@@ -1,7 +1,8 @@
-//! A session that a JobManager keeps for a client: its statements are planned one by one, as those of a script are.
+//! A server-side SQL session for one client. Its statements are planned one at a time, like those of a
+//! script.
 //!
-//! Invariants: it changes nothing of the process that keeps it. Between statements it has none of the cluster's tables, and of its own no more than
-//! [`MAX_KEPT_BYTES`].
+//! Invariants: a session cannot change the process that hosts it. Between statements it holds none of the
+//! cluster's tables, and at most [`MAX_KEPT_BYTES`] of its own state.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,11 +23,13 @@ use super::completion::{Found, complete};
 use super::gateway_rows::GatewayRows;
 use super::{catalog, job_spec};
 
-/// Of the statements whose effect a session keeps: settings, temporary tables, functions, an open statement set.
+/// Maximum total size of the statements whose effect a session retains: settings, temporary tables,
+/// functions, and an open statement set.
 const MAX_KEPT_BYTES: usize = 1 << 20;
 
-/// Why EXPLAIN ANALYZE is not planned by a JobManager.
-pub(super) const NO_ANALYSIS: &str = "EXPLAIN ANALYZE is for `streamkeeper sql -m`. Here, run the query: its job's page shows the rows, time and state of each operator";
+/// The error for EXPLAIN ANALYZE, which a JobManager does not plan.
+pub(super) const NO_ANALYSIS: &str = "EXPLAIN ANALYZE is supported only in `streamkeeper sql -m`. Run the query instead: its job's page \
+ shows the rows, time and state of each operator";
 
 /// Whether each process has a key by its own configuration, and setting it would change it for all that the process does.
 pub(super) fn is_of_process(key: &str) -> bool {
@@ -38,7 +41,8 @@ pub(super) fn is_of_process(key: &str) -> bool {
 pub(super) fn forbidden(statement: &Statement) -> Option<&'static str> {
     match statement {
         Statement::Set(Some((key, _))) | Statement::Reset(Some(key)) if is_of_process(key) => Some(
-            "The cluster's processes log in by their own configuration: this key has no place in a script",
+            "This key cannot be set in a script: the cluster's processes take their credentials from \
+             their own configuration",
         ),
         Statement::CompilePlan { .. } => {
             Some("COMPILE PLAN writes a file: use `streamkeeper sql`, where you can read it")
@@ -48,7 +52,7 @@ pub(super) fn forbidden(statement: &Statement) -> Option<&'static str> {
     }
 }
 
-/// What a client has set and made.
+/// A client's settings and temporary objects.
 pub(super) struct ClientSession {
     session: Session,
     directory: PathBuf,
@@ -238,7 +242,8 @@ impl ClientSession {
 
 fn too_much() -> String {
     format!(
-        "A session keeps at most {MAX_KEPT_BYTES} bytes of settings, temporary tables and statements of a set: drop some, or make tables that are not temporary"
+        "A session can hold at most {MAX_KEPT_BYTES} bytes of settings, temporary tables and \
+         statement set entries: drop some, or create non-temporary tables"
     )
 }
 
@@ -258,7 +263,11 @@ impl console::Session for ClientSession {
         };
         let statements = parse_script(text).map_err(refused)?;
         let [statement] = &statements[..] else {
-            return Err(format!("A request has one statement, and this has {}", statements.len()).into());
+            return Err(format!(
+                "A request must contain one statement, but this one has {}",
+                statements.len()
+            )
+            .into());
         };
         let (source, statement) = (text.get(statement.span.clone()).unwrap_or_default(), &statement.node);
         self.run(statement, source, settings, catalog).map_err(refused)

@@ -2,7 +2,7 @@
 
 use super::scan::{Kind, Piece, pieces};
 
-/// How a statement's rows are shown.
+/// How a statement's rows are displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
     /// As `sql-client.execution.result-mode` says: the statement ended with `;`.
@@ -11,7 +11,7 @@ pub enum Shape {
     Vertical,
 }
 
-/// A part of the text that is complete.
+/// The range of a complete statement or command in the input.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Complete {
     /// Where it is in the text, without what ends it.

@@ -22,8 +22,8 @@ from processes import Cluster
 # What is asked wrongly, and what is told.
 WRONG = [
     (["--plan", "no such file"], "no such file"),
-    (["--plan", "PLAN"], "line 2, column 3: there is no fault `leader-kil`"),
-    (["-m", "localhost:1", "--plan", "PLAN"], "leave out -m"),
+    (["--plan", "PLAN"], "line 2, column 3: unknown fault `leader-kil`"),
+    (["-m", "localhost:1", "--plan", "PLAN"], "omit -m"),
     (["--set", "nonsense"], "KEY=VALUE"),
 ]
 
@@ -75,7 +75,7 @@ def run(binary, *options, directory):
 def whole(binary, directory):
     done = run(binary, "--quick", "--output", "out", "--json", directory=directory)
     check(done.returncode == 0, f"exit code {done.returncode}: {done.stderr}")
-    check("The cluster's processes are ended, its files deleted." in done.stderr, done.stderr)
+    check("The cluster's processes were stopped, and its files deleted." in done.stderr, done.stderr)
     report = json.loads(done.stdout)
     out = os.path.join(directory, "out")
     check(sorted(os.listdir(out)) == ["report.html", "report.json", "report.txt"], os.listdir(out))

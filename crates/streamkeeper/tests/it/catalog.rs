@@ -69,7 +69,7 @@ fn what_a_zookeeper_shell_writes_is_taken_if_it_is_valid() {
     write("CREATE TABLE numbers (id BIGINT, more INT) WITH ('connector' = 'datagen')");
     cluster.until(|| cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"));
     write("CREATE TABLE another (id BIGINT) WITH ('connector' = 'datagen')");
-    cluster.until(|| cluster.run("SHOW TABLES").1.contains("not of default_database.numbers"));
+    cluster.until(|| cluster.run("SHOW TABLES").1.contains("not default_database.numbers"));
     assert!(cluster.succeed("SHOW CREATE TABLE numbers").contains("`more` INT"), "the last good one");
     // It is repaired by whoever changes it next.
     cluster.succeed("ALTER TABLE numbers DROP more");

@@ -54,7 +54,7 @@ fn a_file_may_set_the_session_up_as_for_flinks_client() {
     assert!(code == Some(0) && printed.contains("+I[7]"), "{printed}");
     assert!(printed.contains("of all = jobs") && printed.contains("Europe/Berlin"), "{printed}");
     let (code, printed) = shown("CREATE VIEW t AS SELECT 7 AS a;\nSELECT 1;");
-    assert!(code == Some(2) && printed.contains("init.sql:2: --init is for keys"), "{printed}");
+    assert!(code == Some(2) && printed.contains("init.sql:2: --init may only define keys"), "{printed}");
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn a_savepoint_of_flinks_is_told_from_a_damaged_one() {
         .expect("writable");
     let path = directory.path().to_str().expect("UTF-8");
     let told = fail("SELECT 1", &["--from-savepoint", path], 1);
-    assert!(told.contains("Apache Flink's") && told.contains("docs/from-flink.md"), "{told}");
+    assert!(told.contains("written by Apache Flink") && told.contains("docs/from-flink.md"), "{told}");
 }
 
 #[test]

@@ -138,7 +138,7 @@ fn a_cluster_that_logs_in_shows_its_znodes_to_nobody_else() {
 
     let named = ["--set", "high-availability.type=zookeeper", "--set", &quorum];
     let doctor = cluster.command(&[&["doctor"][..], &named].concat());
-    assert!(text(&doctor.stdout).contains("nothing that anyone may write to"), "{doctor:?}");
+    assert!(text(&doctor.stdout).contains("no world-writable znodes"), "{doctor:?}");
     let gc = cluster.command(&[&["gc"][..], &named].concat());
     assert!(gc.status.success(), "{}", text(&gc.stderr));
     let list = cluster.command(&[&["list"][..], &named].concat());
@@ -154,7 +154,7 @@ fn a_cluster_that_logs_in_shows_its_znodes_to_nobody_else() {
     let elsewhere = tempfile::tempdir().expect("a directory");
     let doctor = streamkeeper(elsewhere.path(), &["doctor", "--zookeeper", server]).output().expect("starts");
     let told = text(&doctor.stdout);
-    assert!(told.contains("this login may not read /streamkeeper, /streamkeeper/default"), "{told}");
+    assert!(told.contains("these credentials cannot read /streamkeeper, /streamkeeper/default"), "{told}");
     let open = cluster.command(&[
         "config",
         "get",

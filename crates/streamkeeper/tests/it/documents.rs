@@ -77,10 +77,10 @@ fn documents_are_the_same_with_and_without_a_job_manager() {
         |step: usize, wanted: &str| assert!(in_zookeeper[step].contains(wanted), "{}", in_zookeeper[step]);
     has(1, "Some(1)\nerror: there is no shared/rules");
     has(2, "Some(0)\nshared/rules: revision 1\n");
-    has(4, "Some(2)\nerror: shared/rules is not written: /: `threshold` is missing");
-    has(5, "Some(1)\nerror: shared/rules was changed by somebody else: it is at revision 2, not 1");
+    has(4, "Some(2)\nerror: cannot write shared/rules: /: `threshold` is missing");
+    has(5, "Some(1)\nerror: shared/rules was modified concurrently: it is at revision 2, not 1");
     has(12, "{\n  \"threshold\": 5\n}\nrevision 4 by ada at T: rollback to revision 1\n");
-    has(18, "Some(2)\nerror: alerts is not written: ");
+    has(18, "Some(2)\nerror: cannot write alerts: ");
     has(20, "revision 5 by ada at T: no schema\nrevision 4 by ada at T: rollback to revision 1\nrevision 3");
     has(22, "job/a b%c: revision 1 by ada at T: \\u001b]0;a\\u0007\n");
 }

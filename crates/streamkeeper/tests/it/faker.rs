@@ -62,11 +62,8 @@ fn every_key_is_found() {
 #[test]
 fn mistakes_are_named_before_the_job_runs() {
     for (options, said) in [
-        (
-            &[("n.expression", "#{Pokemon.move}")][..],
-            "column `n`: the expression #{Pokemon.move} is not known",
-        ),
-        (&[("n.expression", "many")], "gives 'many', which is no value of INT"),
+        (&[("n.expression", "#{Pokemon.move}")][..], "column `n`: unknown expression #{Pokemon.move}"),
+        (&[("n.expression", "many")], "produces 'many', which is not a valid INT"),
         (&[("m.expression", "1")], "fields.n.expression"),
         (&[("n.expression", "#{regexify '(1{9999}){99999}'}")], "a value can take more than"),
     ] {

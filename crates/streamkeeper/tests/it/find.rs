@@ -35,7 +35,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
         (&["gc"], "No orphans."),
         (&["config", "list"], ""),
         (&["zk", "ls", "/"], "streamkeeper"),
-        (&["doctor"], "as they should be"),
+        (&["doctor"], " warnings, "),
     ];
     let all = |how: &str| {
         for (command, expected) in commands {
@@ -58,7 +58,7 @@ fn a_cluster_is_found_by_its_rest_api_or_its_zookeeper_for_each_command() {
     for command in [&["gc"][..], &["config", "list"]] {
         let (code, text) = told(&cluster, command);
         assert!(
-            code == Some(2) && text.contains("no ZooKeeper is given") && text.contains(&silent),
+            code == Some(2) && text.contains("no ZooKeeper is configured") && text.contains(&silent),
             "{text}"
         );
     }
@@ -83,7 +83,7 @@ fn a_job_is_meant_by_the_beginning_of_its_id() {
     let (code, text) = ask(&["info", "AB34"]);
     assert!(code == Some(2) && ids.iter().all(|id| text.contains(&format!("{id}  RUNNING"))), "{text}");
     let (code, text) = ask(&["checkpoint", "b"]);
-    assert!(code == Some(2) && text.contains("no job's id begins with b"), "{text}");
+    assert!(code == Some(2) && text.contains("no job id starts with b"), "{text}");
     let (code, text) = ask(&["cancel", ids[0]]);
     assert_eq!((code, text), (Some(0), format!("Cancelled job {}.\n", ids[0])));
     cluster.until(|| cluster.jobs().iter().any(|job| job["state"] == "CANCELED"));

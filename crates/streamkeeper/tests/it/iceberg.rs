@@ -154,22 +154,25 @@ fn what_cannot_be_done_is_refused_with_what_to_do() {
             "CREATE CATALOG h WITH ('type' = 'iceberg', 'catalog-type' = 'hadoop', 'warehouse' = 'hdfs://h/w')",
             "HDFS",
         ),
-        ("CREATE TABLE u (n INT) WITH ('write.format.default' = 'orc')", "files of ORC"),
+        ("CREATE TABLE u (n INT) WITH ('write.format.default' = 'orc')", "ORC files"),
         ("CREATE TABLE u (n INT) WITH ('format-version' = '3')", "written in version 2"),
         ("CREATE TABLE u (n INT) WITH ('connector' = 'print')", "CREATE TEMPORARY TABLE"),
-        ("CREATE TABLE u (n INT, m AS n + 1)", "LIKE that one"),
+        ("CREATE TABLE u (n INT, m AS n + 1)", "LIKE that table"),
         ("DROP TABLE `..`", "does not exist"),
         ("USE CATALOG default_catalog; DROP DATABASE lake.db CASCADE", "drop its tables first"),
-        ("SELECT * FROM t /*+ OPTIONS('streaming' = 'true', 'tag' = 'a') */", "does not go with 'tag'"),
+        (
+            "SELECT * FROM t /*+ OPTIONS('streaming' = 'true', 'tag' = 'a') */",
+            "cannot be combined with 'tag'",
+        ),
     ] {
         refused(script, 2, expected);
     }
     refused("SELECT * FROM t /*+ OPTIONS('snapshot-id' = '5') */", 1, "there is no snapshot 5");
     lake.change("t", |metadata| metadata["format-version"] = 3.into());
-    refused("INSERT INTO t VALUES (2)", 1, "format version 3 is only read");
+    refused("INSERT INTO t VALUES (2)", 1, "format version 3 is read-only");
     let list = lake.metadata("t")["snapshots"][0]["manifest-list"].as_str().expect("a list").to_owned();
     std::fs::write(&list, &std::fs::read(&list).expect("a list")[..900]).expect("cut");
-    refused("SELECT * FROM t", 1, "cannot be read: it is cut");
+    refused("SELECT * FROM t", 1, "cannot be read: it is truncated");
     lake.change("t", |metadata| metadata["schemas"][0]["fields"][0]["type"] = "variant".into());
-    refused("SELECT * FROM t", 2, "variant of format version 3");
+    refused("SELECT * FROM t", 2, "format version 3 type variant");
 }

@@ -51,7 +51,7 @@ fn rows_outlive_their_process_and_a_source_that_is_broken() {
         ("DROP TABLE shop.sales", "use DROP MATERIALIZED TABLE"),
         ("INSERT INTO shop.sales VALUES ('it', 1)", "materialized"),
         ("CREATE MATERIALIZED TABLE other REFRESH_MODE = FULL AS SELECT * FROM orders", "REFRESH_MODE"),
-        ("ALTER MATERIALIZED TABLE orders SUSPEND", "no materialized table"),
+        ("ALTER MATERIALIZED TABLE orders SUSPEND", "not a materialized table"),
     ] {
         assert!(cluster.fail(statement).contains(reason), "{statement}");
     }

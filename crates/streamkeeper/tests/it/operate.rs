@@ -68,7 +68,7 @@ fn a_savepoint_shows_its_rows_and_a_log_the_epoch_of_its_tasks() {
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("GroupAggregate"), "{unknown:?}");
     let logged = cluster.client(&["logs", job]);
     let logged = String::from_utf8_lossy(&logged.stdout).into_owned();
-    let runs = logged.lines().filter(|line| line.contains("the task runs"));
+    let runs = logged.lines().filter(|line| line.contains("task started"));
     let runs: Vec<_> = runs.collect();
     assert!(!runs.is_empty() && runs.iter().all(|line| line.contains(" epoch=1")), "{logged}");
 }

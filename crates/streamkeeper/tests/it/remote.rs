@@ -35,7 +35,7 @@ fn a_select_shows_each_row_of_a_cluster_once_or_says_why_not() {
     for (script, is_told) in [(another, true), (NUMBERS, false)] {
         let (code, _, error) = sql(&cluster, script);
         assert_eq!(
-            (code, error.contains("another definition, which is kept")),
+            (code, error.contains("a different definition, which is left unchanged")),
             (Some(0), is_told),
             "{error}"
         );

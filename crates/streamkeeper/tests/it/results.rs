@@ -59,7 +59,7 @@ fn a_limit_ends_a_query_whose_input_does_not_end() {
         "a\n1\n1\n"
     );
     let refused = fail(&format!("{table}; SELECT a FROM g ORDER BY a;"), &["--quiet"], 2);
-    assert!(refused.contains("do not end"), "{refused}");
+    assert!(refused.contains("is unbounded"), "{refused}");
 }
 
 #[test]

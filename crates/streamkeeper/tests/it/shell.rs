@@ -74,7 +74,7 @@ fn a_table_changes_in_place_until_its_query_is_ended() {
     assert_eq!(second.matches("| visits |").count() + second.matches(" visits |").count() / 2, 1, "{second}");
     terminal.press("\x03");
     let shown = terminal.until("the prompt", |text| text.ends_with("\nSQL>"));
-    assert!(shown.contains("3 rows in set") && shown.contains("The query was ended"), "{shown}");
+    assert!(shown.contains("3 rows in set") && shown.contains("The query was stopped"), "{shown}");
     assert!(!shown.contains("Ctrl-C ends") && shown.matches(" visits |").count() == 1, "{shown}");
 
     // As changes, if that is wanted.
@@ -135,12 +135,12 @@ fn jobs_run_beside_the_shell_if_they_are_not_waited_for() {
 
     terminal.enter("SET 'table.dml-sync' = 'false';");
     let shown = terminal.enter("INSERT INTO nowhere SELECT page FROM clicks;");
-    let id = shown.split("runs with id ").nth(1).and_then(|rest| rest.split_whitespace().next());
+    let id = shown.split("is running with id ").nth(1).and_then(|rest| rest.split_whitespace().next());
     let id = id.expect("an id").to_owned();
     let shown = terminal.enter("SHOW JOBS;");
     assert!(shown.contains("CANCELED") && shown.contains(&id), "{shown}");
     let shown = terminal.enter("QUIT;");
-    assert!(shown.contains("a job runs in this shell"), "{shown}");
+    assert!(shown.contains("a job is running in this shell"), "{shown}");
     terminal.enter(&format!("STOP JOB '{}';", &id[..8]));
     // What has become of jobs is told before the next prompt.
     let told = (0..600).any(|_| {
@@ -173,7 +173,7 @@ fn a_lost_cluster_leaves_the_shell_alive() {
     terminal.until("what is waited for", |text| text.contains("Waiting for a leading JobManager"));
     terminal.press("\x03");
     let shown = terminal.until("the prompt", |text| text.ends_with("\nSQL>"));
-    assert!(shown.contains("does not answer"), "{shown}");
+    assert!(shown.contains("does not respond"), "{shown}");
     let shown = terminal.enter("SET;");
     assert!(shown.contains("Empty set"), "{shown}");
 }

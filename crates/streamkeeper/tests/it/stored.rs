@@ -50,7 +50,7 @@ fn a_job_whose_checkpoint_is_gone_says_so() {
     std::fs::rename(&checkpoints, directory.path().join("elsewhere")).expect("they are there");
     let cluster = Standalone::start(directory.path());
     let list = || String::from_utf8_lossy(&cluster.client(&["list"]).stdout).into_owned();
-    cluster.until(|| list().contains("problem: it goes on from checkpoint"));
+    cluster.until(|| list().contains("problem: the job must resume from checkpoint"));
     assert!(list().contains(&checkpoints.display().to_string()), "{}", list());
 }
 

@@ -72,7 +72,7 @@ fn a_job_that_has_failed_goes_on_from_its_last_checkpoint_as_another() {
     std::fs::write(input.join("b.txt"), format!("{many}5\n")).expect("written");
     let (code, done, error) = told(&cluster, &["rerun", &id]);
     assert!(
-        code == Some(0) && done.contains(&format!("It begins with {}", directory.path().display())),
+        code == Some(0) && done.contains(&format!("It resumes from {}", directory.path().display())),
         "{done}{error}"
     );
     cluster.until(|| rows(&out).len() >= 1_004);
@@ -109,7 +109,7 @@ fn a_job_is_upgraded_and_rolled_back_and_each_row_is_written_once() {
     let shown: Value = serde_json::from_str(&done).expect("JSON");
     assert_eq!((code, &shown["already"]), (Some(0), &Value::Bool(true)));
     let (code, _, error) = upgrade(&job("n * 0 + 2", "/proc/nowhere"), &[]);
-    assert_eq!((code, error.contains("goes on with the old one: ")), (Some(1), true), "{error}");
+    assert_eq!((code, error.contains("rolled back to the old one: ")), (Some(1), true), "{error}");
     assert!(error.contains("/proc/nowhere"), "{error}");
     let before = numbers(&out, |c| c == 1).len();
     cluster.until(|| numbers(&out, |c| c == 1).len() > before);
@@ -169,7 +169,7 @@ fn who_asks_wrongly_is_told_so_and_the_job_goes_on() {
     for verb in
         [&["info"][..], &["cancel"], &["savepoint"], &["stop"], &["checkpoint"], &["rescale", "-p", "2"]]
     {
-        refused(&[verb, &["xyz"]].concat(), 2, "`xyz` is no job id: 32 hexadecimal digits");
+        refused(&[verb, &["xyz"]].concat(), 2, "`xyz` is not a job id: expected 32 hexadecimal digits");
         refused(&[verb, &[UNKNOWN]].concat(), 2, "ound");
     }
     refused(&["rescale", &id, "-p", "0"], 2, "1..=32768");
@@ -178,17 +178,17 @@ fn who_asks_wrongly_is_told_so_and_the_job_goes_on() {
     refused(
         &["savepoint", "dispose", "/nowhere"],
         1,
-        "savepoint /nowhere is not deleted: it is no savepoint",
+        "cannot delete savepoint /nowhere: it is not a savepoint",
     );
     let inspected = cluster.command(&["savepoint", "inspect", "/nowhere"]);
     assert_eq!(inspected.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&inspected.stderr).contains("there is no such directory"));
+    assert!(String::from_utf8_lossy(&inspected.stderr).contains("the directory does not exist"));
     refused(&["stop", &id, "-p", "/proc/nowhere"], 1, "/proc/nowhere");
 
     let upgrade = |more: &[&str], code, reason: &str| {
         refused(&[&["upgrade", &id, "--savepoint-dir", "kept"], more].concat(), code, reason);
     };
-    refused(&["upgrade", "xyz", "-e", "SELECT 1"], 2, "`xyz` is no job id");
+    refused(&["upgrade", "xyz", "-e", "SELECT 1"], 2, "`xyz` is not a job id");
     refused(&["upgrade", UNKNOWN, "-e", &job("1", "out"), "--savepoint-dir", "kept"], 2, "not found");
     upgrade(&["-f", "nowhere.sql"], 2, "nowhere.sql");
     upgrade(&["-f", "huge.sql"], 2, "larger than 4 MiB");
@@ -201,11 +201,11 @@ fn who_asks_wrongly_is_told_so_and_the_job_goes_on() {
         2,
         "3:8: ",
     );
-    upgrade(&["-e", "SHOW TABLES"], 2, "a script of one job");
+    upgrade(&["-e", "SHOW TABLES"], 2, "a script with one job");
     upgrade(
         &["-e", &format!("{0} INSERT INTO counts SELECT n, n FROM numbers;", job("1", "out"))],
         2,
-        "a script of one job",
+        "a script with one job",
     );
     upgrade(&["-e", &job("nothing", "out")], 2, "'nothing'");
     upgrade(&["-e", &job("1", "out").replace("numbers", "others")], 2, "--allow-non-restored-state");
@@ -215,12 +215,12 @@ fn who_asks_wrongly_is_told_so_and_the_job_goes_on() {
     assert_eq!((code, error.as_str()), (Some(0), ""));
     assert!(state.starts_with("kept: Source(table=[default_catalog.default_database.numbers]) ("), "{state}");
     assert!(!state.contains("lost: "), "{state}");
-    upgrade(&["-e", &job("1", "out"), "-p", "9"], 1, "there are no 9 slots for it");
+    upgrade(&["-e", &job("1", "out"), "-p", "9"], 1, "needs 9 slots, which are not available");
     upgrade(&["-e", &job("1", "out"), "-p", "129"], 2, "not in 1..=128");
     upgrade(
         &["-e", &job("1", "out"), "--set", "pipeline.max-parallelism=64"],
         2,
-        "128 key groups, the job 64",
+        "128 key groups, but the job has 64",
     );
     assert_eq!(cluster.jobs().len(), 1);
     let shown: Value = serde_json::from_str(&told(&cluster, &["info", &id, "--json"]).1).expect("JSON");

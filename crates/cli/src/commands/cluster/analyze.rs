@@ -1,4 +1,4 @@
-//! `EXPLAIN ANALYZE` in a cluster: its job is watched, and cancelled when it has shown enough.
+//! `EXPLAIN ANALYZE` on a cluster: polls the query's job, and cancels it once it has run long enough.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::Failure;
 use crate::commands::explain_analyze::{ENOUGH, Operator, Task, shown};
 use crate::output::progress::Waiting;
 
-/// How often the cluster is asked, which also tells it that somebody waits.
+/// How often the job is polled. Polling also serves as the client's heartbeat.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// Runs the job of this spec, and says what its operators have taken.
@@ -30,7 +30,7 @@ pub(super) fn analyze(
         let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
         match text(&job, "state") {
             "FAILED" => return Err(Failure::job(format!("the query failed: {}", text(&job, "error")))),
-            "CANCELED" => return Err(Failure::job("somebody has cancelled the query")),
+            "CANCELED" => return Err(Failure::job("the query was cancelled")),
             "FINISHED" => break job,
             "RUNNING" => {}
             _ => {

@@ -38,7 +38,7 @@ struct ObjectEntry {
 /// Puts the cluster's tables and views into a session, in the place of those that it had.
 pub(super) fn load(client: &Client, session: &mut Session) -> Result<Loaded, Failure> {
     let answer: Answer = serde_json::from_value(client.get(PATH)?)
-        .map_err(|e| Failure::job(format!("the JobManager's catalog cannot be read: {e}")))?;
+        .map_err(|e| Failure::job(format!("cannot parse the JobManager's catalog: {e}")))?;
     for (object, reason) in &answer.problems {
         tracing::warn!("catalog/{object} in ZooKeeper is ignored: {reason}");
     }

@@ -1,7 +1,8 @@
-//! Requests to the REST API of a cluster, whoever leads it.
+//! The CLI's REST client, which follows the cluster's leader.
 //!
-//! When the leader dies another one takes over within seconds, and jobs run on meanwhile: so does a command. It looks for the leader again, and
-//! repeats its request. Invariant: a request that changes something is sent again only if nobody has received it, or if it does no harm twice.
+//! When the leader dies, another one takes over within seconds while jobs keep running. The client then looks
+//! up the leader again and retries. Invariant: a mutating request is resent only if no server received it, or
+//! if it is idempotent.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -19,22 +20,22 @@ use super::discovery::Way;
 use crate::rest_client::Rest;
 use crate::{Failure, rest_client};
 
-/// How long a request may take.
+/// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a request is repeated: longer than it takes to depose a leader whose host is gone.
+/// How long a request is retried. It is longer than the failover from a leader whose host is down.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// After so long it is said what is waited for.
+/// After this long, the client prints what it is waiting for.
 const SILENCE: Duration = Duration::from_secs(3);
 
-/// Time between two attempts.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Answers are no larger, in bytes.
+/// Maximum size of a response.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 
-/// What came of a request.
+/// The outcome of one attempt to send a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Met {
     /// An answer, or an error that would come again.
@@ -47,7 +48,7 @@ enum Met {
     Silence,
 }
 
-/// Whether a request may be received twice.
+/// Whether a request may safely be received twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Twice {
     Harmless,
@@ -79,7 +80,7 @@ impl Met {
     }
 }
 
-/// A way to a cluster.
+/// A REST client for one cluster.
 #[derive(Clone)]
 pub(crate) struct Client {
     rest: Rest,
@@ -195,10 +196,10 @@ impl Client {
         let address = self.address.borrow();
         let error = error.reason.to_string();
         let what_to_do = match error.contains("certificate") {
-            true => "security.ssl.rest.ca or .truststore names whom to trust",
-            false => "name another with -m HOST:PORT",
+            true => "set security.ssl.rest.ca or .truststore to the CA to trust",
+            false => "specify another with -m HOST:PORT",
         };
-        Failure::job(format!("the JobManager at {address} does not answer: {error}; {what_to_do}"))
+        Failure::job(format!("the JobManager at {address} does not respond: {error}; {what_to_do}"))
     }
 
     pub(super) fn judge(&self, answer: &Answer) -> Result<Value, Failure> {
@@ -208,7 +209,7 @@ impl Client {
         } else {
             serde_json::from_slice(&answer.body).map_err(|_| {
                 let address = self.address.borrow();
-                Failure::job(format!("what answers at {address} is not a JobManager's REST API"))
+                Failure::job(format!("the server at {address} is not a JobManager's REST API"))
             })?
         };
         if status.is_success() {

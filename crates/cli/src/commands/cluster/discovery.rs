@@ -1,12 +1,15 @@
-//! Where a cluster is, for all commands alike.
+//! Cluster discovery, shared by all commands.
 //!
-//! - Its REST API: `-m`; else the leader that ZooKeeper names; else `rest.address`; else this machine.
-//! - Its ZooKeeper, and its place there: what is named for the command; else that of the JobManager of `-m`; else that of the configuration; else that
-//!   of the JobManager at `rest.address` or on this machine, which is how a `standalone` is found.
+//! - The REST API: `-m`; else the leader registered in ZooKeeper; else `rest.address`; else this machine.
+//! - ZooKeeper and the cluster's path in it: the command's own option; else that of the JobManager given by
+//!   `-m`; else the configuration; else that of the JobManager at `rest.address` or on this machine, which is
+//!   how a `standalone` cluster is found.
 //!
-//! Invariants: where a JobManager is, it is asked, so that its users' roles count. ZooKeeper itself is asked for what it keeps only if it is named for
-//! the command, or if no JobManager of the configured cluster lives; and by commands that are about ZooKeeper. What ZooKeeper says of the leader wins
-//! over `rest.address`, which a Flink configuration always has and which names one JobManager of several.
+//! Invariants: if there is a JobManager, requests go through it, so that user roles are enforced. The
+//! cluster's data is read from ZooKeeper directly only if the command names ZooKeeper, if no JobManager of
+//! the configured cluster is alive, or by commands that are about ZooKeeper. The leader registered in
+//! ZooKeeper takes precedence over `rest.address`, which every Flink configuration sets and which names only
+//! one of several JobManagers.
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::mpsc;
@@ -25,13 +28,14 @@ use super::client::Client;
 use super::{Target, configuration};
 use crate::Failure;
 
-/// A ZooKeeper that answers does so within milliseconds. After so long somebody else is asked as well.
+/// How long to wait for ZooKeeper before the fallback is tried as well. A healthy ZooKeeper responds within
+/// milliseconds.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Where a JobManager's REST API is unless anything says otherwise.
+/// The default address of a JobManager's REST API.
 const DEFAULT: &str = "localhost:8081";
 
-/// How the leader is found, once and again.
+/// How the leader's address is resolved, initially and after a failover.
 #[derive(Clone)]
 pub(super) enum Way {
     /// A JobManager that has been named. One that does not lead forwards what it is asked.
@@ -66,18 +70,18 @@ impl Way {
         };
         let Some(named) = leader_or_none(cluster) else {
             let address = cluster.rest_address().unwrap_or_else(|| DEFAULT.into());
-            tracing::warn!("ZooKeeper does not answer; asking {address} (rest.address) instead");
+            tracing::warn!("ZooKeeper does not respond; trying {address} (rest.address) instead");
             return unsure(address);
         };
         match (named, cluster.rest_address()) {
             (Ok(Some(address)), _) => Ok(Found { address, is_named: true }),
             (Ok(None), _) => Err(Failure::job(
-                "ZooKeeper names no leading JobManager with a REST API: start one, or use -m HOST:PORT; one that runs says there \
-                 why it does not lead",
+                "no leading JobManager with a REST API is registered in ZooKeeper: start one, or use \
+                 -m HOST:PORT; a running JobManager reports there why it is not the leader",
             )),
             // Jobs run on without ZooKeeper, and can be looked at.
             (Err(error), Some(address)) => {
-                tracing::warn!("{error}; asking {address} (rest.address) instead");
+                tracing::warn!("{error}; trying {address} (rest.address) instead");
                 unsure(address)
             }
             (Err(error), None) => Err(Failure::job(error)),
@@ -85,7 +89,7 @@ impl Way {
     }
 }
 
-/// A JobManager's REST API.
+/// The address of a JobManager's REST API, and whether it was given explicitly.
 pub(super) struct Found {
     pub(super) address: String,
     /// ZooKeeper has named it as the leader's: when it does not answer, there will be another one.
@@ -120,7 +124,7 @@ fn leader(cluster: &ClusterConfig) -> streamkeeper_cluster::Result<Option<String
     Ok(found?.map(|leader| leader.rest_address).filter(|address| !address.is_empty()))
 }
 
-/// Who is asked for what a cluster keeps.
+/// Where the cluster's stored data is read: through a JobManager, or from ZooKeeper directly.
 pub(super) enum Asked {
     JobManager(Box<Client>),
     /// The one of this configuration.
@@ -180,8 +184,9 @@ pub(crate) fn zookeeper(
     match place.filter(|_| is_for_logins && config.get(ZOOKEEPER_DIGEST).is_none()) {
         // Another server must not choose the file whose content it is then told.
         Some(place) => Err(Failure::usage(format!(
-            "what the cluster keeps in ZooKeeper is for those who log in: add --set {ZOOKEEPER_DIGEST}={place}, where its JobManager finds the \
-             login, or set that in streamkeeper.yaml"
+            "the cluster's znodes require ZooKeeper authentication: add --set \
+             {ZOOKEEPER_DIGEST}={place}, where its JobManager reads the credentials, or set that key \
+             in streamkeeper.yaml"
         ))),
         None => Ok(config),
     }
@@ -208,7 +213,7 @@ pub(crate) fn zookeeper_and_login(
     let known = known.map(|entries| of_job_manager(config, &entries, jobmanager.is_some()));
     let reason = match known {
         Ok(Some(config)) => return Ok((config, place)),
-        Ok(None) => format!("the JobManager at {address} does not say which one it uses"),
+        Ok(None) => format!("the JobManager at {address} does not report its ZooKeeper quorum"),
         Err(failure) => failure.message,
     };
     Err(none_is_given(&reason))
@@ -218,7 +223,8 @@ pub(crate) fn zookeeper_and_login(
 pub(super) fn none_is_given(reason: &str) -> Failure {
     let reason = reason.trim_start_matches("error: ");
     Failure::usage(format!(
-        "no ZooKeeper is given: set {ZOOKEEPER_QUORUM} to host:port,host:port, in streamkeeper.yaml or by --set ({reason})"
+        "no ZooKeeper is configured: set {ZOOKEEPER_QUORUM} to host:port,host:port, in \
+         streamkeeper.yaml or with --set ({reason})"
     ))
 }
 

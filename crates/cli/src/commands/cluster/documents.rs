@@ -1,6 +1,7 @@
-//! Configuration documents, as `streamkeeper config` reads and writes them.
+//! Access to configuration documents for `streamkeeper config`, through the REST API or directly in
+//! ZooKeeper.
 //!
-//! Invariant: both ways do and say the same.
+//! Invariant: both backends have the same behavior and messages.
 
 use serde_json::{Value, json};
 use streamkeeper_cluster::documents::{Change, write};
@@ -20,16 +21,16 @@ use super::jobs::{array, text};
 use crate::Failure;
 use crate::commands::config::failure;
 
-/// The route.
+/// The REST path of configuration documents.
 const PATH: &str = "/v1/streamkeeper/config";
 
-/// Where the documents of a cluster are.
+/// The backend through which a cluster's documents are accessed.
 pub(crate) enum Documents {
     Rest(Box<Client>),
     ZooKeeper(ConfigStore),
 }
 
-/// One of a list.
+/// One entry in the list of documents.
 pub(crate) struct Listed {
     pub(crate) scope: Scope,
     /// Without its content.
@@ -110,7 +111,8 @@ impl Documents {
         let found = ask(client, Method::GET, PATH, None)?;
         if found.get("in_force").is_none() {
             return Err(Failure::job(
-                "the JobManager is of an older version: ask ZooKeeper, by --zookeeper SERVERS",
+                "the JobManager is too old for this request: connect to ZooKeeper directly with \
+                 --zookeeper SERVERS",
             ));
         }
         let listed = |found: &Value| {

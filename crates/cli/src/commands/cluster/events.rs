@@ -1,4 +1,4 @@
-//! `streamkeeper events`: what has happened in a cluster, and why.
+//! `streamkeeper events`: prints the cluster's event journal.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use super::{Target, configuration, job_ids};
 use crate::Failure;
 use crate::output::print;
 
-/// How often it is asked for more.
+/// How often new events are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Events of the time before the latest one are asked for again, since those of another JobManager may come later: milliseconds.
+/// Each poll overlaps the previous one by this much, because another JobManager's events may arrive late.
 const OVERLAP_MS: i64 = 5_000;
 
-/// Events that are known to have been printed.
+/// Number of printed events that are remembered for deduplication.
 const MAX_PRINTED: usize = 16_384;
 
 /// What `streamkeeper events` is asked to do.
@@ -73,7 +73,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
             for missing in answer["missing"].as_array().into_iter().flatten() {
                 let jobmanager = missing["jobmanager"].as_str().unwrap_or("others");
                 let reason = missing["reason"].as_str().unwrap_or_default();
-                tracing::warn!("the journal of {jobmanager} is missing: {reason}");
+                tracing::warn!("the journal of {jobmanager} is unavailable: {reason}");
             }
             if !args.follow && answer["events"].as_array().is_none_or(Vec::is_empty) {
                 return print("No events.\n");
@@ -109,7 +109,7 @@ pub(crate) fn events(args: &EventsArgs) -> Result<(), Failure> {
     }
 }
 
-/// As many are asked for at once while they are followed: all that a JobManager has in memory.
+/// Number of events requested per poll with `--follow`: all that a JobManager holds in memory.
 const FOLLOWED: u32 = 4_096;
 
 fn path(job: Option<&str>, since: Option<i64>, limit: u32) -> String {

@@ -1,4 +1,4 @@
-//! `streamkeeper gc`: checkpoints that no job needs.
+//! `streamkeeper gc`: lists and deletes orphaned checkpoints.
 
 use std::path::PathBuf;
 
@@ -16,7 +16,7 @@ use super::{Target, configuration};
 use crate::Failure;
 use crate::output::print;
 
-/// The route.
+/// The REST path that lists the checkpoints that jobs still need.
 const NEEDED: &str = "/v1/streamkeeper/needed-checkpoints";
 
 /// What `streamkeeper gc` is asked to do.
@@ -63,7 +63,7 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
     match failed.iter().next() {
         None => Ok(()),
         Some((path, reason)) => Err(Failure::job(format!(
-            "{} files cannot be deleted, {} among them: {reason}",
+            "cannot delete {} files, including {}: {reason}",
             failed.len(),
             path.display()
         ))),
@@ -72,8 +72,9 @@ pub(crate) fn gc(args: &GcArgs) -> Result<(), Failure> {
 
 /// What the jobs need, as a JobManager says.
 fn needed(client: &Client) -> Result<Vec<Need>, Failure> {
-    let wrong =
-        |error| Failure::job(format!("what jobs need is not understood, so nothing is deleted: {error}"));
+    let wrong = |error| {
+        Failure::job(format!("cannot parse the list of needed checkpoints, so nothing was deleted: {error}"))
+    };
     serde_json::from_value(client.get(NEEDED)?["needed"].take()).map_err(wrong)
 }
 
@@ -135,10 +136,11 @@ fn as_text(findings: &[Finding], delete: bool) -> String {
     let (count, bytes) = (orphans().count(), orphans().map(|finding| finding.bytes).sum::<u64>());
     text.push_str(&match (count, delete) {
         (0, _) => "Nothing can be deleted.\n".to_owned(),
-        (_, true) => format!("Deleted what was left of {count} checkpoints, {bytes} bytes.\n"),
+        (_, true) => format!("Deleted the files of {count} orphaned checkpoints, {bytes} bytes.\n"),
         (_, false) => {
             format!(
-                "Nothing was deleted. --yes deletes what is left of {count} checkpoints, {bytes} bytes.\n"
+                "Nothing was deleted. --yes deletes the files of {count} orphaned checkpoints, \
+                 {bytes} bytes.\n"
             )
         }
     });

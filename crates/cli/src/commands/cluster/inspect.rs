@@ -1,4 +1,5 @@
-//! `streamkeeper savepoint inspect`: what a savepoint or checkpoint consists of, read from its files alone.
+//! `streamkeeper savepoint inspect`: describes the contents of a savepoint or checkpoint, using only its
+//! files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -35,7 +36,7 @@ pub(crate) struct InspectArgs {
     state: Option<String>,
 }
 
-/// The pieces of one state of one operator.
+/// The parts of one state of one operator.
 #[derive(Default)]
 struct State {
     kind: String,
@@ -149,7 +150,8 @@ fn as_text(manifest: &Manifest, states: &BTreeMap<(String, String), State>) -> S
     text.push_str(&table(&columns, &lines));
     if manifest.states.iter().any(|entry| entry.layer > 0) {
         text.push_str(
-            "It is in layers: rows that have changed since an earlier checkpoint are counted in each layer. A savepoint has each once\n",
+            "This checkpoint is incremental: a row that changed since an earlier checkpoint is \
+             counted once per delta. A savepoint has each row once\n",
         );
     }
     let operators: BTreeSet<&String> = states.keys().map(|(uid, _)| uid).collect();

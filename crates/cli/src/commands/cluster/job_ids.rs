@@ -1,14 +1,14 @@
-//! Ids of jobs as users give them: whole, or as much of the beginning as no other job has.
+//! Resolves job ids on the command line: a full id, or a unique prefix.
 
 use streamkeeper_cluster::JobId;
 
 use super::client::Client;
 use crate::Failure;
 
-/// Digits of a whole one.
+/// Number of digits in a full job id.
 const DIGITS: usize = 32;
 
-/// Jobs that are named when several are meant.
+/// Maximum number of jobs that are listed when a prefix is ambiguous.
 const MAX_NAMED: usize = 5;
 
 /// The whole id of a new job.
@@ -19,7 +19,8 @@ pub(super) fn whole(text: &str) -> Result<String, String> {
 /// The id of a job that is there, or its beginning.
 pub(crate) fn beginning(text: &str) -> Result<String, String> {
     let is_one = (1..=DIGITS).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let fail = || format!("`{text}` is no job id: {DIGITS} hexadecimal digits, or the first of them");
+    let fail =
+        || format!("`{text}` is not a job id: expected {DIGITS} hexadecimal digits, or a prefix of them");
     if is_one { Ok(text.to_ascii_lowercase()) } else { Err(fail()) }
 }
 
@@ -44,7 +45,7 @@ impl Client {
 
 /// There is no such job.
 pub(super) fn none(beginning: &str) -> Failure {
-    Failure::usage(format!("no job's id begins with {beginning}: `streamkeeper list` shows the jobs"))
+    Failure::usage(format!("no job id starts with {beginning}: `streamkeeper list` shows the jobs"))
 }
 
 /// The id, of ids with states and names, that begins so.
@@ -60,7 +61,7 @@ pub(crate) fn one(
     let more = found.len().saturating_sub(MAX_NAMED);
     let more = if more > 0 { format!("\n  and {more} more") } else { String::new() };
     Err(Failure::usage(format!(
-        "the ids of {} jobs begin with {beginning}; give more digits:{}{more}",
+        "{} job ids start with {beginning}; specify more digits:{}{more}",
         found.len(),
         named.collect::<String>()
     )))

@@ -1,6 +1,7 @@
-//! What a job of a cluster prints (`'connector' = 'print'`), for whoever waits for its end.
+//! Fetches the output of a cluster job's `print` sinks for a client that waits for the job.
 //!
-//! Invariant: lines are whole, and those of one TaskManager are in order. Lines that could not be fetched in time are missing, and that is said.
+//! Invariant: lines are complete, and each TaskManager's lines are in order. If lines could not be fetched in
+//! time, the gap is reported.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -15,10 +16,10 @@ use crate::Failure;
 use crate::output::progress::Waiting;
 use crate::output::{print, print_as_it_is};
 
-/// Pause between two looks at a job that goes on.
+/// How often a running job's output is polled.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The lines of one job.
+/// Reads the printed output of one job.
 pub(super) struct Printed {
     ending: String,
     /// By TaskManager: how far its file was read, and what stands there after the last line's end.
@@ -54,7 +55,7 @@ impl Printed {
             let (name, size) = (text(file, "name"), number(file, "size"));
             if size < *offset {
                 crate::output::screen::tell(&format!(
-                    "{worker} prints faster than its lines can be fetched: some are missing here"
+                    "{worker} prints faster than its output can be fetched: some lines are missing here"
                 ));
                 (*offset, *rest) = (0, Vec::new());
             }

@@ -1,4 +1,4 @@
-//! `streamkeeper list`, `info` and `cancel`.
+//! The commands `streamkeeper list`, `info` and `cancel`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub(crate) fn list(args: &ListArgs) -> Result<(), Failure> {
     let client = Client::new(&args.target, &configuration(&args.target.set)?)?;
     let mut overview = client.get("/jobs/overview")?;
     let jobs = overview.get_mut("jobs").and_then(Value::as_array_mut);
-    let jobs = jobs.ok_or_else(|| Failure::job("the JobManager's answer has no jobs"))?;
+    let jobs = jobs.ok_or_else(|| Failure::job("the JobManager's response has no job list"))?;
     jobs.retain(|job| !args.running || !ended(text(job, "state")));
     jobs.sort_by_key(|job| (ended(text(job, "state")), number(job, "start-time")));
     if args.target.json {
@@ -126,7 +126,7 @@ pub(crate) fn info(args: &JobArgs) -> Result<(), Failure> {
             number(checkpoints, "completed"),
             number(checkpoints, "failed"),
             if retained.is_empty() {
-                "none is there".into()
+                "none is retained".into()
             } else {
                 format!("there: {}", retained.join(", "))
             },
@@ -188,7 +188,7 @@ pub(super) fn last_failure(job: &Value) -> Option<String> {
     let (at, message) = (time(number(failure, "at_ms")), text(failure, "message"));
     let next = match number(job, "next_try_ms") {
         0 => String::new(),
-        at => format!("; the next try comes at {}", time(at)),
+        at => format!("; next attempt at {}", time(at)),
     };
     Some(format!("failed at {at}: {task}{message}{next}"))
 }
@@ -226,11 +226,11 @@ fn under_way(checkpoint: &Value) -> Option<String> {
         array(checkpoint, name).map(of).collect::<Vec<_>>().join("; ")
     };
     let waits = match (subtasks("not_passed"), subtasks("not_written")) {
-        (passed, written) if passed.is_empty() && written.is_empty() => "it is being completed".to_owned(),
-        (passed, written) if passed.is_empty() => format!("state is written of {written}"),
-        (passed, _) => format!("rows are before its barrier at {passed}"),
+        (passed, written) if passed.is_empty() && written.is_empty() => "completing".to_owned(),
+        (passed, written) if passed.is_empty() => format!("writing the state of {written}"),
+        (passed, _) => format!("its barrier is queued behind rows at {passed}"),
     };
-    Some(format!("  {} has taken {seconds:.1} s until now: {waits}\n", number(checkpoint, "id")))
+    Some(format!("  {} in progress for {seconds:.1} s: {waits}\n", number(checkpoint, "id")))
 }
 
 /// What `streamkeeper cancel` is asked to do.
@@ -247,7 +247,7 @@ pub(crate) struct CancelArgs {
     detached: bool,
 }
 
-/// How often it is looked whether a job has ended.
+/// How often the command checks whether the job has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits until a job that was cancelled has ended, and says what it waits for; gives its state.
@@ -284,12 +284,13 @@ pub(crate) fn cancel(CancelArgs { job: args, detached }: &CancelArgs) -> Result<
     let mut lines = match state.as_str() {
         "CANCELED" => format!("Cancelled job {job}.\n"),
         "CANCELLING" => format!("Job {job} is being cancelled.\n"),
-        other => format!("Job {job} has ended before it was cancelled: {other}.\n"),
+        other => format!("Job {job} ended before it was cancelled: {other}.\n"),
     };
     let script = script.as_ref().map_or("", |answer| text(answer, "script"));
     for (Slot { name, place, drop }, _) in slots_of(script) {
         lines.push_str(&format!(
-            "Its slot '{name}' stays in {place}, and the server keeps its log for it. If the job does not come back, run there:\n    {drop}\n"
+            "Its replication slot '{name}' remains in {place}, and the server retains WAL for it. If \
+             the job will not be resumed, run this on that database:\n    {drop}\n"
         ));
     }
     print(&lines)

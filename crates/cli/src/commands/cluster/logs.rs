@@ -1,6 +1,6 @@
-//! `streamkeeper logs`: what JobManagers and TaskManagers have logged.
+//! `streamkeeper logs`: prints the logs of JobManagers and TaskManagers.
 //!
-//! Lines of several processes are put in order by the times that they begin with, which are those of the processes' own clocks.
+//! Lines from several processes are merged by their timestamps, which come from each process's own clock.
 
 use std::time::Duration;
 
@@ -12,19 +12,19 @@ use super::{Target, configuration, job_ids};
 use crate::Failure;
 use crate::output::print;
 
-/// How often it is asked for more.
+/// How often new lines are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Of a line that is looked for, so much is read, in bytes; of one of a job among others, so much.
+/// The estimated size of a line, which determines how many bytes are read for a requested number of lines.
 const BYTES_A_LINE: u64 = 400;
 
-/// At least so much is read of a log at first.
+/// Minimum size of the first read of a log.
 const LEAST_BYTES: u64 = 64 << 10;
 
-/// A JobManager sends no more of a log at once, in bytes.
+/// The most that a JobManager returns of a log in one response.
 const MOST_BYTES: u64 = 16 << 20;
 
-/// Where the leader's files are.
+/// The REST path of the leader's log files.
 const LEADER: &str = "/jobmanager";
 
 /// What `streamkeeper logs` is asked to do.
@@ -77,7 +77,7 @@ impl Source {
     }
 }
 
-/// A line.
+/// One log line, with its timestamp and source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Line {
     time: String,
@@ -164,7 +164,7 @@ fn asked(words: &[String]) -> Result<(Option<&str>, Option<&str>), Failure> {
     match words.len() - usize::from(job.is_some()) - usize::from(process.is_some()) {
         0 => Ok((job, process)),
         _ => Err(Failure::usage(
-            "logs takes one TaskManager (or `jobmanager`) and one job's id of 32 hexadecimal digits",
+            "logs accepts one TaskManager (or `jobmanager`) and one job id of 32 hexadecimal digits",
         )),
     }
 }
@@ -202,7 +202,7 @@ fn sources(
         several => match several.iter().find(|id| **id == process) {
             Some(id) => Ok(vec![of(id)]),
             None => {
-                Err(Failure::usage(format!("{process} is the beginning of several: {}", several.join(", "))))
+                Err(Failure::usage(format!("{process} matches several TaskManagers: {}", several.join(", "))))
             }
         },
     }
@@ -216,7 +216,7 @@ fn begin(client: &Client, source: &mut Source, args: &LogsArgs, job: Option<&str
     let mut files = listed["logs"].as_array().into_iter().flatten();
     let found = files.find(|file| file["name"].as_str().is_some_and(|name| name.ends_with(ending)));
     let Some(found) = found else {
-        let why = format!("{} writes no log file; env.log.dir says where one would be", source.name);
+        let why = format!("{} writes no log file; set env.log.dir to enable one", source.name);
         return Err(Failure::job(why));
     };
     source.rest.clear();

@@ -1,14 +1,16 @@
-//! The cluster's commands: its processes, and what is asked of them.
+//! The cluster commands: those that run cluster processes, and those that are clients of a cluster.
 //!
 //! - `roles`: `standalone`, `jobmanager`, `taskmanager`
 //! - `catalog`: the cluster's tables and views in a session
-//! - `discovery`: where a cluster is; `client`: requests to its REST API; `job_ids`: shortened ones; `submit`: `run`, with `job_output`, what its jobs print; `jobs`: `list`, `info`, `cancel`
-//! - `remote`: a cluster as the SQL shell uses it; `query`: a SELECT there, whose rows are fetched
-//! - `events`: what has happened; `logs`: what processes have logged; `time_argument`: times as users give them
+//! - `discovery`: cluster discovery; `client`: the REST client; `job_ids`: job id prefixes; `submit`: `run`,
+//!   with `job_output` for its jobs' output; `jobs`: `list`, `info`, `cancel`
+//! - `remote`: the SQL shell's cluster connection; `query`: runs a SELECT on the cluster and fetches its rows
+//! - `events`: the event journal; `logs`: process logs; `time_argument`: parses `--since`
 //! - `documents`: configuration documents
-//! - `alerts`: what is wrong, what is watched, and who is told
-//! - `gc`: checkpoints that no job needs
-//! - `savepoint`: `savepoint`, `stop`, `checkpoint`; `rescale`; `upgrade`; `inspect`: what a savepoint consists of; `state_rows`: the rows in it
+//! - `alerts`: alerts, rules and receivers
+//! - `gc`: orphaned checkpoints
+//! - `savepoint`: `savepoint`, `stop`, `checkpoint`; `rescale`; `upgrade`; `inspect`: a savepoint's contents;
+//!   `state_rows`: the rows of its state
 
 mod alerts;
 mod analyze;

@@ -1,7 +1,8 @@
-//! A SELECT in a cluster: its job is submitted, and its rows are fetched as they come.
+//! Runs a SELECT on a cluster: submits its job, and fetches its rows as they arrive.
 //!
-//! Invariant: the consumer gets each row once, in order. If that cannot be had any more, the query ends with an error: it never has fewer rows, or a
-//! row twice, in silence. The job ends with the query; when this process is killed, the cluster cancels it after a while.
+//! Invariant: the consumer gets each row once, in order. If that is no longer possible, the query fails; it
+//! never silently drops or duplicates rows. The job ends with the query. If this process is killed, the
+//! cluster cancels the job after a timeout.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -19,19 +20,19 @@ use super::client::Client;
 use super::submit;
 use crate::Failure;
 
-/// How long it is waited before more rows are asked for: at first when there were none, and at most.
+/// The initial and the maximum delay before polling again after an empty response.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
-/// How often it is looked whether the query is to be cancelled, while nobody takes its rows.
+/// How often cancellation is checked while the consumer takes no rows.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Within that time the cluster hears so often of a client that fetches nothing just now.
+/// Number of heartbeats that an idle client sends within that timeout.
 const HEARTBEATS: u32 = 6;
 
-/// After so long without a task it is said what the job waits for.
+/// After this long without a running task, the client prints what the job is waiting for.
 const SILENCE: Duration = Duration::from_secs(3);
 
-/// How a query has ended.
+/// How a query ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ended {
     /// All its rows were given.
@@ -40,7 +41,7 @@ pub(crate) enum Ended {
     Early,
 }
 
-/// Rows, or why there are none.
+/// A query's rows, or the reason why there are none.
 #[derive(Deserialize)]
 struct Answer {
     state: String,
@@ -84,7 +85,7 @@ pub(super) fn select(
             }
         };
         let kept = std::thread::Builder::new().name("query-alive".into()).spawn_scoped(scope, keep);
-        kept.map_err(|error| Failure::job(format!("there is no thread for the query: {error}")))?;
+        kept.map_err(|error| Failure::job(format!("cannot start a thread for the query: {error}")))?;
         let ended = query.fetch(client, rows, is_over);
         drop(done);
         ended
@@ -118,7 +119,10 @@ impl Query {
         });
         if let Err(failure) = cancelled {
             let reason = failure.message.trim_start_matches("error: ");
-            tracing::warn!("job {} runs until the cluster misses its client: {reason}", self.job);
+            tracing::warn!(
+                "cannot cancel job {}, which keeps running until its client heartbeat times out: {reason}",
+                self.job
+            );
         }
     }
 
@@ -131,8 +135,10 @@ impl Query {
         let (mut attempt, mut pause) = (None, PAUSE.0);
         let (began, mut told) = (Instant::now(), false);
         while !is_over() {
-            let answer: Answer = serde_json::from_value(client.get(&self.path(attempt, ""))?)
-                .map_err(|e| Failure::job(format!("the JobManager's answer has no rows: {e}")))?;
+            let answer: Answer =
+                serde_json::from_value(client.get(&self.path(attempt, ""))?).map_err(|e| {
+                    Failure::job(format!("cannot parse the JobManager's response with the query's rows: {e}"))
+                })?;
             for batch in &answer.batches {
                 rows.rows(decode(batch)?).map_err(Failure::job)?;
             }
@@ -145,7 +151,7 @@ impl Query {
             }
             match answer.state.as_str() {
                 "FAILED" => {
-                    let why = answer.error.unwrap_or_else(|| "nobody knows why".into());
+                    let why = answer.error.unwrap_or_else(|| "the cause is unknown".into());
                     return Err(Failure::job(format!("the query failed: {why}")));
                 }
                 state @ ("CANCELED" | "FINISHED") if !is_over() => {
@@ -173,7 +179,7 @@ impl Query {
 
 fn decode(batch: &str) -> Result<RecordBatch, Failure> {
     let damaged =
-        |reason: String| Failure::job(format!("the JobManager's answer has damaged rows: {reason}"));
+        |reason: String| Failure::job(format!("the JobManager's response contains corrupt rows: {reason}"));
     let bytes = STANDARD.decode(batch).map_err(|e| damaged(e.to_string()))?;
     <RecordBatch as Batch>::decode(&bytes).map_err(|e| damaged(e.to_string()))
 }

@@ -1,7 +1,7 @@
-//! A cluster as the SQL shell uses it: its tables and views, its jobs, and where INSERTs go.
+//! The SQL shell's connection to a cluster: its catalog, its jobs, and the submission of INSERTs.
 //!
-//! Invariant: the session knows the cluster's tables as they are when a statement begins, and what the statement changes of them is in the
-//! cluster before the next one begins, or in neither.
+//! Invariant: each statement starts with the cluster's current catalog. Its catalog changes are applied to
+//! both the session and the cluster before the next statement starts, or to neither.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::submit::Submission;
 use super::{Target, catalog, submit};
 use crate::Failure;
 
-/// A cluster that somebody works with.
+/// The cluster to which a SQL session is connected.
 pub(crate) struct Remote {
     client: Client,
     /// What relative paths are relative to, here and there.
@@ -38,7 +38,7 @@ impl Remote {
         let target = Target { jobmanager: Some(address.to_owned()), set: Vec::new(), json: false };
         let client = Client::new(&target, session.config())?.until(given_up);
         let directory = std::env::current_dir()
-            .map_err(|e| Failure::job(format!("the current directory cannot be had: {e}")))?;
+            .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
         session.set_base_directory(directory.clone());
         catalog::load(&client, session)?;
         Ok(Self { client, directory })

@@ -1,4 +1,4 @@
-//! `streamkeeper rerun`: a job that has failed goes on, as another job.
+//! `streamkeeper rerun`: resumes a failed job as a new job.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -36,8 +36,8 @@ pub(crate) fn rerun(args: &RerunArgs) -> Result<(), Failure> {
     let id = answer["jobid"].as_str().unwrap_or_default();
     let from = answer.get("from").and_then(Value::as_str);
     let from = from.map_or_else(
-        || "It begins anew: there was no checkpoint.".to_owned(),
-        |from| format!("It begins with {from}"),
+        || "It starts from the beginning: there was no checkpoint.".to_owned(),
+        |from| format!("It resumes from {from}"),
     );
     print(&format!("Job has been submitted with JobID {id}. {from}\n"))
 }

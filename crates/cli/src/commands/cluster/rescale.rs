@@ -1,4 +1,4 @@
-//! `streamkeeper rescale`: a running job at another parallelism.
+//! `streamkeeper rescale`: changes the parallelism of a running job.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,10 @@ use crate::Failure;
 use crate::output::print;
 use crate::output::progress::Waiting;
 
-/// How often it is looked how far it is.
+/// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// After so long it is said what it waits for.
+/// After this long, the command prints what it is waiting for.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// What `streamkeeper rescale` is asked to do.
@@ -54,7 +54,7 @@ pub(crate) fn rescale(args: &RescaleArgs) -> Result<(), Failure> {
     if args.target.json {
         return print(&format!("{}\n", json!({ "jobid": job, "parallelism": args.parallelism })));
     }
-    let so = if args.detached { "is to run" } else { "runs" };
+    let so = if args.detached { "will run" } else { "runs" };
     print(&format!("Job {job} {so} at parallelism {}.\n", args.parallelism))
 }
 
@@ -66,7 +66,7 @@ fn wait(client: &Client, args: &RescaleArgs, id: &str, began: Instant) -> Result
         let job = client.get(&format!("/v1/streamkeeper/jobs/{id}"))?;
         match job.get("state").and_then(Value::as_str).unwrap_or_default() {
             state @ ("FINISHED" | "CANCELED" | "FAILED") => {
-                return Err(Failure::job(format!("job {id} has ended meanwhile: {state}")));
+                return Err(Failure::job(format!("job {id} has ended in the meantime: {state}")));
             }
             _ if runs_at(&job, args.parallelism) => return Ok(()),
             _ => {}
@@ -74,8 +74,8 @@ fn wait(client: &Client, args: &RescaleArgs, id: &str, began: Instant) -> Result
         if !told && began.elapsed() > PATIENCE {
             told = true;
             let problem = job["problems"].as_array().and_then(|problems| problems.first()?.as_str());
-            let waits = problem.unwrap_or("it waits for its checkpoint");
-            let waits = &format!("Job {id}: {waits}. Interrupting this changes nothing.");
+            let waits = problem.unwrap_or("waiting for a checkpoint");
+            let waits = &format!("Job {id}: {waits}. Interrupting this command does not cancel the rescale.");
             // On standard error: it is no result.
             if waiting.is_shown() { waiting.say(waits) } else { eprintln!("{waits}") }
         }

@@ -1,4 +1,4 @@
-//! `streamkeeper standalone`, `jobmanager` and `taskmanager`: the processes of a cluster.
+//! `streamkeeper standalone`, `jobmanager` and `taskmanager`: the commands that run cluster processes.
 
 use std::path::PathBuf;
 use std::sync::Arc;

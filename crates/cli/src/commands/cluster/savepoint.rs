@@ -1,4 +1,5 @@
-//! `streamkeeper savepoint`, `stop` and `checkpoint`: asked of a running job, and waited for.
+//! `streamkeeper savepoint`, `stop` and `checkpoint`: trigger an operation on a running job, and wait for its
+//! result.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::Failure;
 use crate::output::print;
 use crate::output::progress::Waiting;
 
-/// How often it is asked what has become of an operation.
+/// How often the operation's status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What `streamkeeper savepoint` is asked to do.
@@ -147,7 +148,7 @@ fn dispose(args: &DisposeArgs) -> Result<(), Failure> {
     let body = json!({ "savepoint-path": absolute(Some(&args.path))? });
     let done = operation(&client, path, path, body, &waiting)?;
     drop(waiting);
-    show(&args.target, &done, || format!("Savepoint {} is deleted.\n", args.path.display()))
+    show(&args.target, &done, || format!("Savepoint {} was deleted.\n", args.path.display()))
 }
 
 fn show(target: &Target, done: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
@@ -215,13 +216,15 @@ fn operation(
 fn lost(job: Option<&str>) -> String {
     let next = match job.and_then(|job| job.strip_prefix("/jobs/")) {
         Some(job) => format!(
-            "see with `streamkeeper info {job}` whether the job runs, and with `streamkeeper events {job}` whether a savepoint was completed; \
-             if not, ask again. A savepoint without a file _metadata is incomplete, and can be deleted"
+            "check with `streamkeeper info {job}` whether the job is running, and with `streamkeeper \
+             events {job}` whether a savepoint was completed; if not, retry. A savepoint without a \
+             _metadata file is incomplete, and can be deleted"
         ),
-        None => "ask again".to_owned(),
+        None => "retry the command".to_owned(),
     };
     format!(
-        "the leading JobManager has changed meanwhile, and the new one does not know what became of this request: {next}"
+        "the leading JobManager has changed, and the new one does not know the outcome of this \
+         request: {next}"
     )
 }
 

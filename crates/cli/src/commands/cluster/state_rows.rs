@@ -1,6 +1,7 @@
-//! `streamkeeper savepoint inspect --rows`: the rows of an operator's state, for other programs.
+//! `streamkeeper savepoint inspect --rows`: exports the rows of an operator's state.
 //!
-//! State of SQL is rows of Arrow, which say their columns themselves. Of what a compiled program keeps only that program knows the types.
+//! SQL state is stored as Arrow rows, which carry their schema. The state types of a compiled program are
+//! known only to that program.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use streamkeeper_dataflow::state::{Frame, StateKind, StateSegment};
 use crate::Failure;
 use crate::output::print_as_it_is;
 
-/// Its windows are dropped whole when they end, which no layer tells row by row.
+/// The name of the window aggregation state. Its windows are dropped whole when they end, which an
+/// incremental checkpoint does not record per row.
 const WINDOWS: &str = "window-aggs";
 
 /// Prints the rows of the state that is meant. `operator`: its id or the beginning of it, or a part of its task's name.
@@ -37,7 +39,9 @@ pub(super) fn print_rows(
     let name = match (state, states.len()) {
         (None, 1) => states.pop_first(),
         (None, _) => {
-            return Err(Failure::usage(format!("{uid} has several states, name one by --state: {names}")));
+            return Err(Failure::usage(format!(
+                "{uid} has several states; select one with --state: {names}"
+            )));
         }
         (Some(name), _) => states.take(name),
     }
@@ -50,7 +54,8 @@ pub(super) fn print_rows(
     let layers: BTreeSet<u64> = entries.iter().map(|entry| entry.layer).collect();
     if name == WINDOWS && layers.len() > 1 {
         eprintln!(
-            "note: windows that have ended lately may be among the rows, since this checkpoint builds on others. A savepoint has open ones alone"
+            "note: this checkpoint is incremental, so the rows may include windows that ended \
+             recently. A savepoint contains only open windows"
         );
     }
     let mut later = Keys::default();
@@ -84,7 +89,7 @@ pub(super) fn print_rows(
     Ok(())
 }
 
-/// Keys that later layers have.
+/// The keys that later deltas of an incremental checkpoint contain.
 #[derive(Default)]
 struct Keys {
     converter: Option<RowConverter>,
@@ -126,7 +131,7 @@ fn show(
     print_as_it_is(&String::from_utf8_lossy(&text))
 }
 
-/// The states with rows of each operator.
+/// The names of each operator's states that have rows.
 type Operators<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// The first part of a state says what all are.
@@ -160,14 +165,11 @@ fn operator_of<'a>(manifest: &Manifest, operators: &Operators<'a>, named: &str) 
         return Ok(uid);
     }
     let (what, known) = match found.is_empty() {
-        true => ("no operator has", uids().collect()),
-        false => ("several operators have", found),
+        true => ("no operator with printable keyed SQL state has", uids().collect()),
+        false => ("several operators with printable keyed SQL state have", found),
     };
     let lines: Vec<String> = known.iter().map(|uid| format!("\n  {uid}  {}", task(uid))).collect();
-    Err(Failure::usage(format!(
-        "{what} this id or name and state of SQL by key, whose rows can be printed: {named}. Those that have such state:{}",
-        lines.concat()
-    )))
+    Err(Failure::usage(format!("{what} this id or name: {named}. Candidates:{}", lines.concat())))
 }
 
 /// What writes such rows, and which of their columns. Those that no type of SQL holds are told and left out.
@@ -180,12 +182,15 @@ fn encoder(schema: &Arc<Schema>, form: TextForm) -> Result<(Vec<usize>, RowEncod
                 columns.push(column);
             }
             None => {
-                eprintln!("warning: column `{}` has no text form, and is left out", schema.field(at).name())
+                eprintln!(
+                    "warning: column `{}` has no text representation, and is omitted",
+                    schema.field(at).name()
+                )
             }
         }
     }
-    let encoder =
-        RowEncoder::new(form, &columns).map_err(|e| Failure::usage(format!("{e}; --json can have all")))?;
+    let encoder = RowEncoder::new(form, &columns)
+        .map_err(|e| Failure::usage(format!("{e}; --json supports all column types")))?;
     Ok((places, encoder))
 }
 

@@ -1,8 +1,9 @@
-//! `streamkeeper run`: submits the jobs of a script to a cluster.
+//! `streamkeeper run`: submits a script's jobs to a cluster.
 //!
-//! The statements are executed here first, so that what is wrong with them is said with its place in the script, and nothing is
-//! submitted of a script that is wrong in a later place. What it changes of the cluster's tables and views is one transaction, once
-//! the first job is accepted. Each job carries the statements that it needs: what becomes of a table later does not change it.
+//! The statements are planned locally first, so errors are reported with their source location, and nothing
+//! is submitted if a later statement is invalid. The script's catalog changes are applied in one transaction,
+//! once the first job is accepted. Each job carries the statements that it needs, so later changes to a table
+//! do not affect it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -32,13 +33,13 @@ use crate::output::print;
 use crate::output::progress::Waiting;
 use crate::output::results::Format;
 
-/// After so long it is said again that a job restarts.
+/// How often the same restart message is repeated.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// Different things that are told of a job while it is waited for.
+/// Maximum number of distinct messages that are printed while waiting for a job.
 const MAX_TOLD: usize = 100;
 
-/// How often the state of a job is asked for that is waited for.
+/// How often an awaited job's state is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What `streamkeeper run` is asked to do.
@@ -107,7 +108,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     let alone = [("--job-id", args.job_id.is_some()), ("--from-savepoint", args.from_savepoint.is_some())];
     if let Some((option, _)) = alone.iter().find(|(_, given)| *given && specs.len() > 1) {
         return Err(Failure::usage(format!(
-            "{option} is for a script with one job; put its INSERTs into one EXECUTE STATEMENT SET"
+            "{option} requires a script with one job; put its INSERTs into one EXECUTE STATEMENT SET"
         )));
     }
     // A run that is refused changes nothing. Jobs carry the tables that they need.
@@ -119,7 +120,7 @@ pub(crate) fn run(args: &RunArgs) -> Result<(), Failure> {
     }
     for (database, name) in session.table_jobs().keys().filter(|_| !args.target.json) {
         print(&format!(
-            "The cluster keeps the materialized table {}\n",
+            "The cluster maintains the materialized table {}\n",
             one_line(&format!("{database}.{name}"))
         ))?;
     }
@@ -171,7 +172,7 @@ fn sets_checkpoint_interval(client: &Client) -> Result<bool, Failure> {
     Ok(entries.as_array().into_iter().flatten().any(|entry| entry["key"] == CHECKPOINT_INTERVAL))
 }
 
-/// A job that is to be submitted.
+/// A job that is ready to be submitted.
 pub(super) struct Submission {
     /// The job, with the statements that it needs.
     pub(super) spec: JobSpec,
@@ -210,7 +211,7 @@ pub(super) fn specs(
 ) -> Result<Vec<Submission>, Failure> {
     let reject = |error: SqlError| Failure::usage(error.render(text, name));
     let directory = std::env::current_dir()
-        .map_err(|e| Failure::job(format!("the current directory cannot be had: {e}")))?;
+        .map_err(|e| Failure::job(format!("cannot determine the current directory: {e}")))?;
     session.set_base_directory(directory.clone());
     let (mut inserts, mut specs) = (Vec::new(), Vec::new());
     let statements = parse_script(text).map_err(reject)?;
@@ -220,7 +221,8 @@ pub(super) fn specs(
     for statement in &statements {
         if let Statement::Query(_) = statement.node {
             return Err(Failure::usage(
-                "`run` submits INSERTs; a SELECT shows its rows with `streamkeeper sql -m HOST:PORT`",
+                "`run` only submits INSERTs; to see the rows of a SELECT, use `streamkeeper sql -m \
+                 HOST:PORT`",
             ));
         }
         let result = session.execute(&statement.node).map_err(reject)?;
@@ -232,7 +234,7 @@ pub(super) fn specs(
         match result {
             StatementResult::Job(job) if job.analyzes => {
                 return Err(Failure::usage(
-                    "`run` submits INSERTs; EXPLAIN ANALYZE shows what a query takes with `streamkeeper sql -m HOST:PORT`",
+                    "`run` only submits INSERTs; for EXPLAIN ANALYZE, use `streamkeeper sql -m HOST:PORT`",
                 ));
             }
             StatementResult::Job(job) => {
@@ -297,7 +299,8 @@ fn wait(client: &Client, job: &str, quiet: bool) -> Result<(), Failure> {
     }
 }
 
-/// What was told of a job that has not ended: why it restarts, what it waits for, what it says itself.
+/// The messages already printed about a running job: why it restarts, what it waits for, and its own
+/// warnings.
 #[derive(Default)]
 struct Told {
     known: BTreeSet<String>,
@@ -313,7 +316,7 @@ impl Told {
         let is_known = |(known, at): &(String, Instant)| known == message && now.duration_since(*at) < AGAIN;
         if let Some(failure) = last_failure(job).filter(|_| !self.failure.as_ref().is_some_and(is_known)) {
             self.failure = Some((message.to_owned(), now));
-            news.push(format!("The job is started again, as it has {failure}"));
+            news.push(format!("The job is restarting because it {failure}"));
         }
         let problems = array(job, "problems")
             .filter_map(Value::as_str)
@@ -364,7 +367,7 @@ mod tests {
         });
         let (mut told, now) = (Told::default(), Instant::now());
         let news = told.news(&job, now);
-        let why = "t[Source] (1), attempt 3: no such topic; the next try comes at 1970-01-01 00:01:01";
+        let why = "t[Source] (1), attempt 3: no such topic; next attempt at 1970-01-01 00:01:01";
         assert!(news.len() == 3 && news[0].ends_with(why), "{news:?}");
         assert!(news[2].starts_with("warning: a file has grown"), "{news:?}");
         assert_eq!(told.news(&job, now), [""; 0]);

@@ -1,4 +1,4 @@
-//! Times as a user gives them.
+//! Parses the `--since` option: a duration, or a UTC timestamp.
 
 use crate::Failure;
 
@@ -7,7 +7,7 @@ pub(super) fn since(text: &str) -> Result<i64, Failure> {
     let now = chrono::Utc::now().timestamp_millis();
     before(text, now).ok_or_else(|| {
         Failure::usage(format!(
-            "--since {text}: write 90s, 15m, 2h or 3d, or a time in UTC such as 2026-11-25T01:30:00"
+            "--since {text}: expected 90s, 15m, 2h or 3d, or a UTC time such as 2026-11-25T01:30:00"
         ))
     })
 }

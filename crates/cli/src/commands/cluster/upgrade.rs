@@ -1,6 +1,7 @@
-//! `streamkeeper upgrade`: a running job with another version of its SQL.
+//! `streamkeeper upgrade`: replaces a running job's SQL with a new version.
 //!
-//! As with `run`, the script is executed here first, and what it changes of the cluster's tables and views is written once the job is on its way.
+//! As with `run`, the script is planned locally first. Its catalog changes are written once the upgrade has
+//! been accepted.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -20,10 +21,10 @@ use crate::commands::sql::read_script;
 use crate::output::print;
 use crate::output::progress::Waiting;
 
-/// How often it is looked how far it is.
+/// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// After so long it is said what it waits for.
+/// After this long, the command prints what it is waiting for.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// What `streamkeeper upgrade` is asked to do.
@@ -82,7 +83,8 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     specs.extend(session.take_table_jobs().iter().map(|(name, job)| job_spec::table(name, job)));
     let (Some(spec), true) = (specs.pop(), specs.is_empty()) else {
         return Err(Failure::usage(
-            "a job is upgraded with a script of one job: one INSERT, one EXECUTE STATEMENT SET, or one CREATE OR ALTER MATERIALIZED TABLE that changes something",
+            "an upgrade requires a script with one job: one INSERT, one EXECUTE STATEMENT SET, or \
+             one CREATE OR ALTER MATERIALIZED TABLE that changes something",
         ));
     };
     let path = format!("/v1/streamkeeper/jobs/{job}/upgrade");
@@ -100,7 +102,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
     }
     catalog::store(&loaded, &client, &session)?;
     if answer.get("already") == Some(&Value::Bool(true)) {
-        let text = || format!("Job {job} runs this version already.\n");
+        let text = || format!("Job {job} already runs this version.\n");
         return print(&if args.target.json { format!("{answer}\n") } else { text() });
     }
     if !args.target.json {
@@ -108,7 +110,7 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
         eprint!("{}", crate::output::screen::visible(&state.to_string()));
     }
     if args.detached {
-        let text = || format!("Job {job} is to be upgraded: {id}\n");
+        let text = || format!("Job {job} will be upgraded: {id}\n");
         return print(&if args.target.json { format!("{answer}\n") } else { text() });
     }
     let done = wait(&client, args, &job, &path, &id)?;
@@ -120,11 +122,12 @@ pub(crate) fn upgrade(args: &UpgradeArgs) -> Result<(), Failure> {
             text("savepoint")
         )),
         "ROLLED_BACK" => Err(Failure::job(format!(
-            "the new version failed before its first checkpoint, and job {job} goes on with the old one: {}\nThe savepoint {} is kept.",
+            "the new version failed before its first checkpoint, so job {job} was rolled back to the \
+             old one: {}\nThe savepoint {} is kept.",
             text("reason"),
             text("savepoint")
         ))),
-        _ => Err(Failure::job(format!("job {job} stays at its version: {}", text("reason")))),
+        _ => Err(Failure::job(format!("job {job} was not upgraded: {}", text("reason")))),
     }
 }
 
@@ -146,7 +149,7 @@ fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) ->
         if let Some(state @ ("FINISHED" | "CANCELED" | "FAILED")) =
             status.get("status").and_then(Value::as_str)
         {
-            return Err(Failure::job(format!("job {job} has ended meanwhile: {state}")));
+            return Err(Failure::job(format!("job {job} has ended in the meantime: {state}")));
         }
         let shown = client.get(path)?;
         let text = |key: &str| shown.get(key).and_then(Value::as_str).unwrap_or_default();
@@ -154,7 +157,7 @@ fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) ->
             // It is of a view that is a little older, or somebody wants yet another version.
             if began.elapsed() > PATIENCE {
                 return Err(Failure::job(format!(
-                    "another version is wanted of job {job} meanwhile: upgrade {}",
+                    "another upgrade of job {job} was requested in the meantime: upgrade {}",
                     text("id")
                 )));
             }
@@ -164,8 +167,8 @@ fn wait(client: &Client, args: &UpgradeArgs, job: &str, path: &str, id: &str) ->
         savepoint::show_progress(client, &format!("/jobs/{job}"), &waiting);
         if !told && began.elapsed() > PATIENCE {
             told = true;
-            let waits =
-                "It waits until the job runs, or for a checkpoint; interrupting this changes nothing.";
+            let waits = "Waiting for the job to run, or for a checkpoint. Interrupting this command does not \
+                 cancel the upgrade.";
             // On standard error: it is no result.
             if waiting.is_shown() { waiting.say(waits) } else { eprintln!("{waits}") }
         }

@@ -1,4 +1,5 @@
-//! Answers of Flink 2.3.0's SQL Gateway, as they were recorded. Of Java's stacks the first two lines are kept.
+//! Tests with recorded responses of Flink 2.3.0's SQL Gateway. Java stack traces are cut to their first two
+//! lines.
 
 use streamkeeper_connectors::encode::{RowEncoder, TextForm};
 

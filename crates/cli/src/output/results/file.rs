@@ -1,6 +1,6 @@
-//! A file for one result, in the form that its name says.
+//! Writes a query result to a file, in the format that its extension indicates.
 //!
-//! Invariant: the file has all of a result that ends, or is as it was.
+//! Invariant: for a bounded result, the file either contains the complete result or is left unchanged.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -29,14 +29,15 @@ pub(crate) fn format_of(path: &Path) -> Result<Option<Format>, String> {
         Some("html" | "htm") => Ok(Some(Format::Html)),
         Some("png") => Ok(Some(Format::Png)),
         Some(other) if NOT_WRITTEN.contains(&other) => Err(format!(
-            "{}: results are not written as .{other}, but as .csv, .tsv, .json, .xlsx, .parquet or .arrow, as a chart into .svg, .png or .html, or as a table into .txt",
+            "{}: results cannot be written as .{other}; use .csv, .tsv, .json, .xlsx, .parquet or \
+             .arrow, .svg, .png or .html for a chart, or .txt for a table",
             path.display()
         )),
         _ => Ok(None),
     }
 }
 
-/// A file that appears when the result is whole.
+/// An output file that appears under its final name once the result is complete.
 pub(crate) struct Place {
     path: PathBuf,
     /// What is written until then; `None`: it is no regular file, or is to be read while it grows.

@@ -1,16 +1,17 @@
-//! Tables of text with lines around them, as Flink's SQL client draws them.
+//! Draws text tables with borders, like Flink's SQL client.
 //!
-//! Invariant: a line is as wide as its border, whatever characters are in it, as long as no cell is wider than its column.
+//! Invariant: every line is as wide as the border, whatever characters it contains, provided that no cell is
+//! wider than its column.
 
 use std::borrow::Cow;
 
 use streamkeeper_text::one_line;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-/// Columns of text are cut down to this width where there is no room; below it nobody can read them.
+/// Text columns are truncated to no less than this width when space is short, so that they stay readable.
 const MIN_CUT: usize = 8;
 
-/// How a column is drawn.
+/// The width, alignment and truncation of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Column {
     /// Places on the terminal.

@@ -1,7 +1,9 @@
-//! What a SELECT gives, for whoever asked: its final rows as a table, its changes as they come, or text for another program.
+//! Outputs the result of a SELECT: its final rows as a table, its changelog as a stream, or a
+//! machine-readable format.
 //!
-//! [`Results`] takes the rows from the threads of a job, and holds no more than [`Settings::max_rows`] of those that may be taken back.
-//! [`file`] is a place for them on disk. `chart` draws pictures, [`grid`] tables of text, `table` makes one of batches; neither does I/O. [`terminal`] is standard output.
+//! [`Results`] receives rows from the job's threads, and buffers at most [`Settings::max_rows`] rows that may
+//! still be retracted. [`file`] writes to a file, and [`terminal`] to standard output. `chart` renders
+//! charts, [`grid`] draws text tables, and `table` builds one from batches; none of these three performs I/O.
 
 mod chart;
 pub(crate) mod file;
@@ -28,13 +30,13 @@ use streamkeeper_sql::zone::Zone;
 use self::chart::{ChartWriter, Kind};
 use self::table::TableWriter;
 
-/// Rows that are written at a time when all are known.
+/// Number of rows that are written at a time once the result is final.
 const CHUNK_ROWS: usize = 8192;
 
-/// Of a chart that nobody's terminal limits.
+/// The width of a text chart when there is no terminal to limit it.
 const CHART_WIDTH: usize = 100;
 
-/// The form of a query's rows.
+/// The output format of a query's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     /// A table with column names. For unbounded input, each change with its row kind.
@@ -109,7 +111,7 @@ impl Format {
     }
 }
 
-/// How rows are to be shown.
+/// How rows are displayed.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) format: Format,
@@ -130,7 +132,9 @@ impl Settings {
     pub(crate) fn new(format: Format, width: Option<usize>, config: &Config) -> Self {
         let mode = config.get(RESULT_MODE).unwrap_or("TABLE").trim();
         if !["TABLE", "CHANGELOG", "TABLEAU"].iter().any(|known| mode.eq_ignore_ascii_case(known)) {
-            tracing::warn!("'{RESULT_MODE}' is TABLE, CHANGELOG or TABLEAU, not '{mode}': a table is shown");
+            tracing::warn!(
+                "'{RESULT_MODE}' must be TABLE, CHANGELOG or TABLEAU, not '{mode}': showing a table"
+            );
         }
         Self {
             format,
@@ -187,7 +191,7 @@ pub(crate) fn listed_as_arrow(names: &[String], rows: &[Vec<String>]) -> Operato
     Ok(out)
 }
 
-/// Takes a query's rows and shows them.
+/// Receives a query's rows and outputs them.
 #[derive(Default)]
 pub(crate) struct Results {
     shown: Mutex<Option<Shown>>,
@@ -258,7 +262,7 @@ impl RowConsumer for Results {
                 }
                 Ok(())
             }
-            None => Err(OperatorError::fatal("rows came before anybody was there to show them")),
+            None => Err(OperatorError::fatal("rows arrived before the result writer was initialized")),
         }
     }
 }
@@ -280,7 +284,7 @@ impl From<OperatorError> for Failed {
     }
 }
 
-/// The rows of one query.
+/// The output state of one query.
 struct Shown {
     out: Box<dyn Write + Send>,
     writer: Writer,
@@ -308,9 +312,11 @@ impl Shown {
         let shows_kinds =
             matches!(settings.format, Format::Table | Format::Vertical | Format::Changelog | Format::Arrow);
         if query.changelog && !query.bounded && !shows_kinds {
-            return Err("this query updates rows that it gave before, and its input does not end: there are no final rows to show or \
-                        to write; use --format changelog, or a window"
-                .to_owned());
+            return Err(
+                "this query updates earlier rows and its input is unbounded, so there are no final rows \
+             to show or to write; use --format changelog, or a window"
+                    .to_owned(),
+            );
         }
         let held = (query.changelog && !(changes && shows_kinds)).then(|| Materialized::new(&query.columns));
         let mut text = Vec::new();
@@ -352,8 +358,9 @@ impl Shown {
         held.apply(batch)?;
         if held.len() > self.max_rows {
             let message = format!(
-                "the result has more than {} rows, which are held until the input has ended; add a LIMIT, write them to a table with \
-                 INSERT INTO … ORDER BY, or raise {MAX_RESULT_ROWS}",
+                "the result has more than {} rows, which must be buffered until the input ends; add \
+                 a LIMIT, write them to a table with INSERT INTO … ORDER BY, or raise \
+                 {MAX_RESULT_ROWS}",
                 self.max_rows
             );
             return Err(OperatorError::fatal(message).into());

@@ -1,4 +1,4 @@
-//! Rows that may still be taken back, as far as a screen shows them.
+//! Previews one screenful of an updating result, whose rows may still be retracted.
 
 use streamkeeper_sql::session::QueryRows;
 

@@ -1,4 +1,4 @@
-//! Rows as a table that is drawn while they come: the first rows decide how wide its columns are.
+//! Draws rows as a table while they stream in. The first rows determine the column widths.
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{Float64Type, Int8Type};
@@ -11,14 +11,14 @@ use streamkeeper_text::one_line;
 use super::grid::{self, Column};
 use crate::output::numbers::count;
 
-/// Rows that are looked at before the first is drawn.
+/// Number of rows that are buffered to size the columns.
 const FIRST_ROWS: usize = 10_000;
-/// Columns of texts whose rows are not waited for are not wider than this, as in Flink's client.
+/// Maximum width of a text column when rows are not buffered, as in Flink's SQL client.
 const MAX_WIDTH: usize = 30;
-/// What stands for NULL, as in Flink's client.
+/// The text shown for NULL, as in Flink's SQL client.
 const NULL: &str = "<NULL>";
 
-/// Draws rows.
+/// Draws rows as a text table.
 pub(super) struct TableWriter {
     columns: Vec<Field>,
     zone: Zone,

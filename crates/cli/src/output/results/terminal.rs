@@ -1,4 +1,4 @@
-//! Standard output as the place for a query's rows, which may be a terminal that shows how far the job is as well.
+//! Writes a query's rows to standard output, which may be a terminal that also shows the job's progress.
 
 use std::io::{IsTerminal, Result, Stdout, Write};
 
@@ -6,7 +6,7 @@ use streamkeeper_sql::config::Config;
 
 use super::{Format, Settings};
 
-/// So many rows of a result are shown at a terminal, if nobody asked for a format.
+/// Maximum number of rows that are shown on a terminal when no format was requested.
 pub(crate) const MOST_SHOWN: u64 = 200;
 
 /// How rows are shown on standard output; `None`: as the print connector prints them.

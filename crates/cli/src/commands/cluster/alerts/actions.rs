@@ -39,7 +39,7 @@ pub(super) struct SilenceArgs {
 }
 
 pub(super) fn acknowledge(args: &ActArgs) -> Result<(), Failure> {
-    act("acknowledge", args, None, |_| "seen to".to_owned())
+    act("acknowledge", args, None, |_| "acknowledged".to_owned())
 }
 
 pub(super) fn resolve(args: &ActArgs) -> Result<(), Failure> {
@@ -48,8 +48,8 @@ pub(super) fn resolve(args: &ActArgs) -> Result<(), Failure> {
 
 pub(super) fn silence(args: &SilenceArgs) -> Result<(), Failure> {
     act("silence", &args.which, Some(&args.time), |done| match number(done, "until_ms") {
-        0 => "not silent any more".to_owned(),
-        until => format!("silent until {} (UTC)", time(until)),
+        0 => "silence ended".to_owned(),
+        until => format!("silenced until {} (UTC)", time(until)),
     })
 }
 
@@ -75,5 +75,5 @@ fn act(
     let lines: String = alerts
         .map(|alert| format!("{word}: {}: {}\n", text(alert, "rule"), one_line(text(alert, "text"))))
         .collect();
-    print(&if lines.is_empty() { format!("{word}; nothing of it lasts now\n") } else { lines })
+    print(&if lines.is_empty() { format!("{word}; no matching alert is firing\n") } else { lines })
 }

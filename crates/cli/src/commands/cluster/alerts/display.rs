@@ -1,4 +1,4 @@
-//! Alerts as people read them: causes first, with what follows from each.
+//! Formats alerts for the terminal: root causes first, each with the alerts that it causes.
 
 use serde_json::Value;
 use streamkeeper_node::timestamp::time;
@@ -27,7 +27,7 @@ fn alert_as_text(alert: &Value) -> String {
         line("brings", brings.join(", "));
     }
     if let Some(cause) = alert["follows"]["rule"].as_str() {
-        let is_over = if alert["follows"]["ended_ms"].is_null() { "" } else { ", which is over" };
+        let is_over = if alert["follows"]["ended_ms"].is_null() { "" } else { ", which is resolved" };
         line("follows", format!("from {cause}{is_over}"));
     }
     line("means", text(alert, "means").to_owned());
@@ -35,7 +35,7 @@ fn alert_as_text(alert: &Value) -> String {
     let seen_to = &alert["acknowledged"];
     if seen_to.is_object() {
         let at = time(number(seen_to, "at_ms"));
-        line("seen to", format!("since {at} (UTC), {}", person(&seen_to["by"], &seen_to["comment"])));
+        line("acked", format!("since {at} (UTC), {}", person(&seen_to["by"], &seen_to["comment"])));
     }
     if let Some(until) = alert["silent_until_ms"].as_i64() {
         line("silent", format!("until {} (UTC)", time(until)));
@@ -53,7 +53,7 @@ pub(super) fn as_text(told: &Value, all: bool) -> String {
     }
     let over = array(told, "firing").filter(|alert| !alert["follows"]["ended_ms"].is_null()).count();
     if over > 0 && !all {
-        lines.push_str(&format!("{over} more still follow from what is over: streamkeeper alerts --all\n"));
+        lines.push_str(&format!("{over} more were caused by resolved alerts: streamkeeper alerts --all\n"));
     }
     for silence in array(told, "silences") {
         let of = [text(silence, "rule"), text(silence, "subject")].map(one_line);
@@ -63,7 +63,7 @@ pub(super) fn as_text(told: &Value, all: bool) -> String {
             of.join(" ").trim().to_owned()
         };
         let (until, by) = (time(number(silence, "until_ms")), person(&silence["by"], &silence["comment"]));
-        lines.push_str(&format!("silent   nobody is told of {of} until {until} (UTC), {by}\n"));
+        lines.push_str(&format!("silent   no notifications for {of} until {until} (UTC), {by}\n"));
     }
     if let Some(problem) = told["problem"].as_str() {
         lines.push_str(&format!("problem: {problem}\n"));
@@ -91,7 +91,7 @@ pub(super) fn as_text(told: &Value, all: bool) -> String {
         lines.push_str(&format!("{name:18}  {severity:8}  {to}\n"));
         if let Some(error) = receiver["error"].as_str() {
             lines.push_str(&format!(
-                "{:18}  {:8}  {} messages wait: {error}\n",
+                "{:18}  {:8}  {} messages are pending: {error}\n",
                 "",
                 "",
                 number(receiver, "waiting")

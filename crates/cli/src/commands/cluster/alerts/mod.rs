@@ -1,6 +1,6 @@
-//! `streamkeeper alerts`: what is wrong with a cluster, what is watched, and who is told.
+//! `streamkeeper alerts`: shows and configures a cluster's alerts, rules and receivers.
 //!
-//! `display`: alerts as people read them; `actions`: what people do about them
+//! `display` formats alerts for the terminal; `actions` acknowledges, silences and resolves them.
 
 mod actions;
 mod display;
@@ -17,7 +17,7 @@ use super::{Target, configuration};
 use crate::Failure;
 use crate::output::print;
 
-/// The route.
+/// The REST path of alerts.
 const PATH: &str = "/v1/streamkeeper/alerts";
 
 /// What `streamkeeper alerts` is asked to do.
@@ -236,17 +236,19 @@ impl SetArgs {
             (false, false, true) => drop(change.insert("receivers".into(), json!({ name: receiver }))),
             (true, ..) => {
                 return Err(Failure::usage(format!(
-                    "{name} is a rule: give --threshold, --for, --off, --on or --reset"
+                    "{name} is a rule: specify --threshold, --for, --off, --on or --reset"
                 )));
             }
             (false, true, _) => {
                 return Err(Failure::usage(format!(
-                    "there is no rule {name}: `streamkeeper alerts` lists them"
+                    "unknown rule {name}: `streamkeeper alerts` lists the rules"
                 )));
             }
             (false, false, false) => {
                 let ways = "--webhook, --webhook-file, --email, --command or --remove";
-                return Err(Failure::usage(format!("{name} is no rule; if it is a receiver, give {ways}")));
+                return Err(Failure::usage(format!(
+                    "{name} is not a rule; to configure a receiver, specify {ways}"
+                )));
             }
         }
         Ok(change.into())
@@ -305,9 +307,8 @@ fn test(receiver: Option<&str>, target: &Target) -> Result<(), Failure> {
     let tried = || array(&answer, "receivers");
     let mut lines = String::new();
     for receiver in tried() {
-        let outcome = receiver["error"]
-            .as_str()
-            .map_or_else(|| "it has the message".into(), |error| format!("failed: {error}"));
+        let outcome =
+            receiver["error"].as_str().map_or_else(|| "delivered".into(), |error| format!("failed: {error}"));
         lines.push_str(&format!("{}: {outcome}\n", text(receiver, "name")));
     }
     if !target.json {
@@ -319,7 +320,10 @@ fn test(receiver: Option<&str>, target: &Target) -> Result<(), Failure> {
     }
     match tried().filter(|receiver| !receiver["error"].is_null()).count() {
         0 => Ok(()),
-        failed => Err(Failure::job(format!("{failed} of {} receivers did not get it", tried().count()))),
+        failed => Err(Failure::job(format!(
+            "{failed} of {} receivers did not get the test message",
+            tried().count()
+        ))),
     }
 }
 
@@ -369,7 +373,7 @@ mod tests {
         for (line, is_rule, reason) in [
             ("slots --webhook http://a", true, "is a rule"),
             ("slots", true, "is a rule"),
-            ("slot --off", false, "no rule slot"),
+            ("slot --off", false, "unknown rule slot"),
             ("ops", false, "--webhook"),
             ("ops --email a@b", false, "--server"),
             ("ops --webhook http://a --email a@b", false, "cannot be used with"),

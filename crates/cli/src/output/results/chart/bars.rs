@@ -1,11 +1,11 @@
-//! Bars and lines of characters, for a terminal.
+//! Renders bar and line charts with text characters, for a terminal.
 
 use super::{Chart, number};
 use crate::output::results::grid;
 
-/// Parts of a character's width, from an eighth on.
+/// Block characters from one eighth to a full character wide.
 const PARTS: [char; 8] = ['▏', '▎', '▍', '▌', '▋', '▊', '▉', '█'];
-/// A longer name is cut.
+/// Labels are truncated to this length.
 const MAX_NAME: usize = 30;
 
 /// A bar for each number, below its name; of times the last ones that have place.

@@ -1,16 +1,17 @@
-//! Where each part of a chart stands. [`svg`](super::svg) writes the parts, [`png`](super::png) paints them.
+//! Chart layout: positions each part of a chart. [`svg`](super::svg) and [`png`](super::png) render the
+//! parts.
 
 use super::{Chart, number, ticks};
 
 pub(super) const WIDTH: f64 = 960.0;
-/// Of a drawing of lines; one of bars is as high as it has bars.
+/// The height of a line chart. A bar chart's height depends on its number of bars.
 const HEIGHT: f64 = 480.0;
 const TOP: f64 = 64.0;
 const BOTTOM: f64 = 40.0;
 const RIGHT: f64 = 24.0;
-/// What a letter takes, roughly.
+/// The approximate width of a character.
 const LETTER: f64 = 7.0;
-/// Colours that can be told apart, also by the colour-blind, on light and dark ground.
+/// A colorblind-safe palette for light and dark backgrounds.
 pub(super) const COLOURS: [&str; 8] =
     ["#4c8fd6", "#e8853d", "#3fa37a", "#c9619f", "#b59a2b", "#7f78d2", "#5bb3c9", "#d0605e"];
 
@@ -19,7 +20,7 @@ pub(super) struct Drawing {
     pub(super) parts: Vec<Part>,
 }
 
-/// Colours are places in [`COLOURS`].
+/// One element of a chart. Colors are indexes into [`COLOURS`].
 pub(super) enum Part {
     Title(String),
     Text {
@@ -52,7 +53,7 @@ pub(super) enum Part {
     },
 }
 
-/// Which part of a text stands at its x.
+/// Which part of a text is aligned with its x coordinate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Anchor {
     Start,

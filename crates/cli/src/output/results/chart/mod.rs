@@ -1,9 +1,9 @@
-//! Rows as a picture: times on one side give lines, names give bars.
+//! Renders query results as charts: a time column produces lines, and a label column produces bars.
 //!
-//! - [`drawing`]: where each part stands; [`svg`]: as a drawing, by itself or in a web page; [`png`]: as pixels
-//! - [`bars`]: with characters, for a terminal
+//! - [`drawing`]: layout; [`svg`]: SVG, standalone or in an HTML page; [`png`]: PNG
+//! - [`bars`]: text charts for a terminal
 //!
-//! Invariant: a text of users is text in the picture, never a part of its code.
+//! Invariant: user text is always escaped, and never becomes markup.
 
 mod bars;
 mod drawing;
@@ -18,14 +18,14 @@ use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::zone::Zone;
 
-/// More points than this are not told apart; the rows behind them are counted.
+/// Maximum number of points. Further rows are only counted.
 const MAX_POINTS: usize = 10_000;
-/// So many names have a bar each.
+/// Maximum number of labels that get a bar.
 const MAX_BARS: usize = 40;
-/// So many lines or colours can be told apart.
+/// Maximum number of series that can be distinguished by color.
 const MAX_SERIES: usize = 8;
 
-/// How the picture is made.
+/// The output format of a chart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Svg,
@@ -35,14 +35,14 @@ pub(crate) enum Kind {
     Characters(usize),
 }
 
-/// A column of numbers, or those of one name.
+/// One data series: a numeric column, or the values of one label.
 struct Series {
     name: String,
     /// By the place of what they belong to.
     values: Vec<Option<f64>>,
 }
 
-/// What is drawn.
+/// The data of a chart.
 struct Chart {
     title: String,
     /// What the numbers belong to: names, or times in their order.
@@ -54,7 +54,7 @@ struct Chart {
     left_out: usize,
 }
 
-/// Takes rows until there are no more.
+/// Collects a query's rows, and renders the chart at the end.
 pub(super) struct ChartWriter {
     kind: Kind,
     columns: Vec<Field>,
@@ -69,7 +69,11 @@ impl ChartWriter {
     pub(super) fn new(kind: Kind, columns: &[Field], zone: Zone) -> Result<Self, String> {
         let numbers = columns.iter().filter(|column| is_number(&column.data_type.kind)).count();
         if numbers == 0 || columns.len() < 2 {
-            return Err("a chart needs a column of names or times, and one of numbers behind it: SELECT city, SUM(fee) …".to_owned());
+            return Err(
+                "a chart needs a column of labels or times, followed by a numeric column: SELECT city, \
+             SUM(fee) …"
+                    .to_owned(),
+            );
         }
         Ok(Self { kind, columns: columns.to_vec(), zone, rows: Vec::new(), all: 0 })
     }

@@ -1,4 +1,5 @@
-//! The drawing as pixels, for mails, slides and chats. Its letters come with the program, so that it looks the same everywhere.
+//! Renders a chart as PNG, for emails, slides and chats. The font is embedded in the binary, so the output
+//! looks the same everywhere.
 
 use tiny_skia::{Color, FillRule, LineJoin, Paint, Path, PathBuilder, Pixmap, Rect, Stroke, Transform};
 use ttf_parser::{Face, OutlineBuilder};
@@ -6,9 +7,9 @@ use ttf_parser::{Face, OutlineBuilder};
 use super::Chart;
 use super::drawing::{Anchor, COLOURS, Drawing, Part, WIDTH};
 
-/// Pixels for each unit of the drawing: sharp on screens of today.
+/// Pixels per layout unit, for high-density screens.
 const SCALE: f64 = 2.0;
-/// Sizes at which the font's letters have the width that the drawing expects.
+/// The font size at which characters have the width that the layout assumes.
 const TEXT: f32 = 12.0;
 const TITLE: f32 = 17.0;
 
@@ -16,19 +17,20 @@ const TITLE: f32 = 17.0;
 /// When there is no memory for the picture.
 pub(super) fn draw(chart: &Chart) -> Result<Vec<u8>, String> {
     let drawing = Drawing::new(chart);
-    let font =
-        Face::parse(dejavu::sans_condensed::regular(), 0).map_err(|e| format!("the font of charts: {e}"))?;
+    let font = Face::parse(dejavu::sans_condensed::regular(), 0)
+        .map_err(|e| format!("cannot load the chart font: {e}"))?;
     let mut picture = Pixmap::new((WIDTH * SCALE) as u32, (drawing.height * SCALE) as u32)
-        .ok_or("a picture of this size cannot be made: draw fewer rows, or write .svg")?;
+        .ok_or("the image would be too large: chart fewer rows, or write .svg")?;
     picture.fill(Color::WHITE);
     let mut canvas = Canvas { picture, font, misses: None };
     drawing.parts.iter().for_each(|part| canvas.paint(part));
     if let Some(missing) = canvas.misses {
         tracing::warn!(
-            "the letters of pictures have no '{missing}', which is a box there: .svg and .html show it"
+            "the PNG font has no glyph for '{missing}', which is drawn as a box: use .svg or .html \
+             instead"
         );
     }
-    canvas.picture.encode_png().map_err(|e| format!("cannot write the picture: {e}"))
+    canvas.picture.encode_png().map_err(|e| format!("cannot encode the PNG image: {e}"))
 }
 
 struct Canvas {
@@ -112,7 +114,7 @@ impl Canvas {
     }
 }
 
-/// Puts a letter's lines where it stands. A font's y grows upwards.
+/// Adds a glyph's outline to a path, at the glyph's position. A font's y axis points up.
 struct Outline {
     path: PathBuilder,
     x: f32,

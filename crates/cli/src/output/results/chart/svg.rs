@@ -1,4 +1,4 @@
-//! A drawing that any browser and office program opens, on light and on dark ground.
+//! Renders a chart as SVG for browsers and office programs, on light and dark backgrounds.
 
 use std::fmt::Write as _;
 
