@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use streamkeeper_connectors::collect::RowConsumer;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_dataflow::job::JobStatus;
 use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS};
 use streamkeeper_sql::parser::Statement;
 use streamkeeper_sql::session::{PlannedJob, Session};
+use streamkeeper_types::schema::Field;
 
 use super::difference::{self, Difference, Row};
 use super::gateway::{Error, ZONE};

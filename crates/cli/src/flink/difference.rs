@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::collections::HashMap;
 
-use streamkeeper_connectors::schema::{Field, TypeKind};
+use streamkeeper_types::schema::{Field, TypeKind};
 
 /// The relative tolerance for DOUBLE values, as a fraction of the larger one.
 const DOUBLE_TOLERANCE: f64 = 1e-9;
@@ -221,7 +221,7 @@ fn in_order(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_connectors::schema::DataType;
+    use streamkeeper_types::schema::DataType;
 
     use super::*;
 

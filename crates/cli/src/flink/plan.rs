@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use sqlparser::ast::{Expr, ObjectName, OrderByKind, Query, Value};
 use sqlparser::tokenizer::{Location, Span};
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS};
 use streamkeeper_sql::error::{ErrorKind, SqlError};
 use streamkeeper_sql::parser::{ColumnKind, Spanned, Statement, parse_statement};
 use streamkeeper_sql::session::{PlannedJob, Session, StatementResult};
+use streamkeeper_types::schema::Field;
 
 use super::queries;
 use super::rows::Rows;
@@ -208,8 +208,8 @@ pub(super) fn order(query: &Query, columns: &[Field]) -> Vec<usize> {
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_connectors::schema::{DataType, TypeKind};
     use streamkeeper_sql::parser::parse_query;
+    use streamkeeper_types::schema::{DataType, TypeKind};
 
     use super::*;
 

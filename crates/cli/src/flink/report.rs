@@ -1,7 +1,7 @@
 //! Formats the result of a comparison for the terminal.
 
-use streamkeeper_connectors::schema::{Field, TypeKind};
 use streamkeeper_text::one_line;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::difference::{Difference, Row};
 use crate::output::numbers::count;
@@ -68,7 +68,7 @@ pub(super) fn report(title: &str, columns: &[Field], difference: &Difference) ->
 
 #[cfg(test)]
 mod tests {
-    use streamkeeper_connectors::schema::DataType;
+    use streamkeeper_types::schema::DataType;
 
     use super::*;
 

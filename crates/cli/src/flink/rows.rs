@@ -5,12 +5,12 @@ use std::sync::{Mutex, PoisonError};
 use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::Int8Type;
 use streamkeeper_connectors::collect::RowConsumer;
-use streamkeeper_connectors::schema::Field;
 use streamkeeper_connectors::table::ROW_KIND_COLUMN;
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
 use streamkeeper_sql::config::{Config, MAX_RESULT_ROWS, time_zone};
 use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::operators::materialized::Materialized;
+use streamkeeper_types::schema::Field;
 
 use super::difference::Row;
 use crate::Failure;

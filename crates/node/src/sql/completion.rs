@@ -2,8 +2,8 @@
 //! to the caller.
 
 use streamkeeper_connectors::connector;
-use streamkeeper_connectors::declared::Kind as OptionKind;
 use streamkeeper_dataflow::config::{Kind as SettingKind, Setting};
+use streamkeeper_formats::declared::Kind as OptionKind;
 use streamkeeper_sql::catalog::{CatalogObject, DatabasePath};
 use streamkeeper_sql::session::{Session, function_names};
 

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use streamkeeper_connectors::encode::TextForm;
 use streamkeeper_dataflow::checkpoint::manifest::Manifest;
 use streamkeeper_dataflow::element::BarrierKind;
 use streamkeeper_dataflow::job::open;
 use streamkeeper_files::path::is_remote;
+use streamkeeper_formats::encode::TextForm;
 
 use super::configuration;
 use super::state_rows::print_rows;

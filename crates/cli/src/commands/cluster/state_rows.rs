@@ -11,11 +11,11 @@ use arrow::compute::filter_record_batch;
 use arrow::datatypes::{Schema, SchemaRef};
 use arrow::error::ArrowError;
 use arrow::row::{RowConverter, SortField};
-use streamkeeper_connectors::encode::{RowEncoder, TextForm, columns_of};
 use streamkeeper_dataflow::batch::Batch;
 use streamkeeper_dataflow::checkpoint::manifest::{Manifest, StateEntry};
 use streamkeeper_dataflow::checkpoint::storage::CheckpointStorage;
 use streamkeeper_dataflow::state::{Frame, StateKind, StateSegment};
+use streamkeeper_formats::encode::{RowEncoder, TextForm, columns_of};
 
 use crate::Failure;
 use crate::output::print_as_it_is;

@@ -1,7 +1,7 @@
 //! Tests with recorded responses of Flink 2.3.0's SQL Gateway. Java stack traces are cut to their first two
 //! lines.
 
-use streamkeeper_connectors::encode::{RowEncoder, TextForm};
+use streamkeeper_formats::encode::{RowEncoder, TextForm};
 
 use super::*;
 

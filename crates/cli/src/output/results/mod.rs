@@ -19,13 +19,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arrow::array::{ArrayRef, RecordBatch, StringArray};
 use clap::ValueEnum;
 use streamkeeper_connectors::collect::RowConsumer;
-use streamkeeper_connectors::encode::{RowEncoder, TextForm};
-use streamkeeper_connectors::schema::{DataType, Field, to_arrow_schema};
 use streamkeeper_dataflow::{OperatorError, OperatorResult};
+use streamkeeper_formats::encode::{RowEncoder, TextForm};
 use streamkeeper_sql::config::{self, Config, MAX_RESULT_ROWS, RESULT_MODE};
 use streamkeeper_sql::operators::materialized::Materialized;
 use streamkeeper_sql::session::QueryRows;
 use streamkeeper_sql::zone::Zone;
+use streamkeeper_types::schema::{DataType, Field, to_arrow_schema};
 
 use self::chart::{ChartWriter, Kind};
 use self::table::TableWriter;

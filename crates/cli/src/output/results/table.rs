@@ -2,11 +2,11 @@
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{Float64Type, Int8Type};
-use streamkeeper_connectors::encode::plain_number;
-use streamkeeper_connectors::schema::{Field, TypeKind};
+use streamkeeper_formats::encode::plain_number;
 use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::zone::Zone;
 use streamkeeper_text::one_line;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 use super::grid::{self, Column};
 use crate::output::numbers::count;

@@ -1,8 +1,8 @@
 use std::sync::{Arc, Mutex};
 
 use arrow::array::{ArrayRef, Int8Array, Int64Array, StringArray};
-use streamkeeper_connectors::schema::{DataType, Field, TypeKind};
 use streamkeeper_connectors::table::ROW_KIND_COLUMN;
+use streamkeeper_types::schema::{DataType, Field, TypeKind};
 
 use super::*;
 

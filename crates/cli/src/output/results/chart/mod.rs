@@ -13,10 +13,10 @@ mod svg;
 use std::collections::HashMap;
 
 use arrow::array::RecordBatch;
-use streamkeeper_connectors::encode::plain_number;
-use streamkeeper_connectors::schema::{Field, TypeKind};
+use streamkeeper_formats::encode::plain_number;
 use streamkeeper_sql::expr::shown;
 use streamkeeper_sql::zone::Zone;
+use streamkeeper_types::schema::{Field, TypeKind};
 
 /// Maximum number of points. Further rows are only counted.
 const MAX_POINTS: usize = 10_000;

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use arrow::array::{Date32Array, Float64Array, StringArray};
-use streamkeeper_connectors::schema::DataType;
 use streamkeeper_sql::config;
+use streamkeeper_types::schema::DataType;
 
 use super::*;
 
